@@ -102,6 +102,19 @@ HEADLINES = (
         "completion, and raylm's shares it.",
     ),
     Headline(
+        title="ZeRO-3 step",
+        workload="SmolLM2-135M on two workers, 256 tokens each",
+        script="zero_vs_stock",
+        quantity="seconds per step",
+        better="lower",
+        other="stock",
+        measured="The other side is DeepSpeed as Transformers' Trainer sets it up. Both train all weights in fp32, "
+        "with AdamW and gradient checkpointing.",
+        depends_on_cpu="partly",
+        reason="Gloo's collectives don't overlap with compute as NCCL's do. On a GPU, stock DeepSpeed would run in "
+        "bf16 mode, while raylm keeps fp32 weights under autocast, which this doesn't measure.",
+    ),
+    Headline(
         title="LISA memory",
         workload="SmolLM2-135M, GSM8K",
         script="lisa_memory",

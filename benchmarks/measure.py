@@ -53,12 +53,13 @@ RUNS = {
     "tokenizing": "--rounds 3 --rows 80000",
     "serve_overhead": "--rounds 3",
     "serve_startup": "--rounds 3",
-    "speculation": "--prompts DATA/llamafactory-demo/alpaca_en_demo.json --rounds 3 --max-tokens 40",
+    "speculation": "--prompts DATA/llamafactory-demo/alpaca_en_demo.json --rounds 3 --max-tokens 40 "
+    "--concurrencies 1 4 8",
     "defaults": "--data DATA",  # only collects the cases that have been run
     "default_rates": "--data DATA",
     "plan_memory": "--only 5m-full-single,5m-full-fsdp,5m-full-zero3,5m-lora-single,5m-lisa-single,45m-full-single,"
     "13m-lisa-bf16-single,13m-lisa-bf16-fsdp,13m-lisa-bf16-zero3",
-    "zero_vs_stock": "",
+    "zero_vs_stock": "--rounds 3",
     "gpu_fit": "",
     "gpu_estimate": "",
     "data_pipeline": "",

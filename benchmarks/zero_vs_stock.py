@@ -1,31 +1,38 @@
-"""Compares raylm's ZeRO-3 with stock DeepSpeed: losses on two ranks, and counted traffic and memory for Llama 3 8B.
+"""Compares raylm's ZeRO-3 with stock DeepSpeed: step time, losses, and counted traffic and memory for Llama 3 8B.
 
-    python benchmarks/zero_vs_stock.py
+    python benchmarks/zero_vs_stock.py [--rounds 3]
 
-"Stock" is DeepSpeed as Transformers' Trainer sets it up. Both sides use AdamW and gradient checkpointing. The model is
-Llama 3 8B at 1/64 of its width, and DeepSpeed's size limits shrink with it, or it would simply stay gathered.
+"Stock" is DeepSpeed as Transformers' Trainer sets it up. Both sides use AdamW and gradient checkpointing.
 
-Losses come from two gloo ranks, with four blocks and two micro-batches per step. For the 8B counts, rank 0 of eight
-runs all 32 blocks in bf16 with empty collectives, on one micro-batch that stands for 2,880 tokens. Its peak of live
-tensors is scaled back up. Nothing is timed. The last line of stdout is one JSON object.
+SmolLM2-135M is timed in fp32 on two gloo ranks with one thread each, and one micro-batch of 256 tokens per rank. Each
+round starts new processes, takes two steps to warm up, and reports the median of the next three.
+
+Everything else uses Llama 3 8B at 1/64 of its width. DeepSpeed's size limits shrink with it, or it would simply stay
+gathered. Losses come from two ranks, with four blocks and two micro-batches per step. For the 8B counts, rank 0 of
+eight runs all 32 blocks in bf16 with empty collectives, on one micro-batch that stands for 2,880 tokens. Its peak of
+live tensors is scaled back up. The last line of stdout is one JSON object.
 """
 
+import argparse
 import gc
 import json
 import os
 import sys
 import tempfile
+import time
 import weakref
 from collections.abc import Callable
 from contextlib import closing
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
+from statistics import median
 from typing import Any
 
 import numpy as np
 import torch
 import torch.distributed as dist
+from huggingface_hub import snapshot_download
 from torch.testing._internal.distributed.fake_pg import FakeStore
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
@@ -33,6 +40,7 @@ from transformers import LlamaConfig, LlamaForCausalLM
 from transformers.integrations import HfDeepSpeedConfig
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
+from benchmarks.rounds import NUM_ROUNDS, take_turns
 from raylm.config.deepspeed import build_deepspeed_config
 from raylm.data.batching.batch import collate
 from raylm.objectives import cross_entropy
@@ -46,6 +54,8 @@ from tests.support.ranks import Ranks
 from tests.support.tiny_model import build_tokenizer
 from tests.training.support import CPU, load_module, make_config
 
+TIMED_MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
+TIMED_TOKENS = 256
 SHRINK = 64
 HIDDEN_SIZE = 4096 // SHRINK
 NUM_TOKENS = 2880 // SHRINK
@@ -65,7 +75,11 @@ TakeStep = Callable[[np.ndarray], float]
 
 @dataclass(frozen=True)
 class ZeroCase:
-    """A run of three steps. `side` is `stock` or a raylm strategy. More than two ranks are simulated."""
+    """A run of three steps. `side` is `stock` or a raylm strategy. More than two ranks are simulated.
+
+    Attributes:
+        shrink: How many times narrower the model is than the one it stands for.
+    """
 
     side: str
     model: Path
@@ -73,6 +87,11 @@ class ZeroCase:
     world_size: int = 2
     num_micro_batches: int = 2
     tuning: dict[str, float] = field(default_factory=dict)
+    shrink: int = SHRINK
+
+    @property
+    def hidden_size(self) -> int:
+        return int(LlamaConfig.from_pretrained(self.model).hidden_size)
 
 
 @dataclass
@@ -87,11 +106,14 @@ class ZeroResult:
 
 def main() -> None:
     """Prints the comparison."""
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--rounds", type=int, default=NUM_ROUNDS)
+    options = parser.parse_args()
     os.environ["DS_ACCELERATOR"] = "cpu"
     with tempfile.TemporaryDirectory() as scratch:
         losses = _compare_losses(save_model(Path(scratch, "short"), num_layers=4))
         counts = _compare_counts(save_model(Path(scratch, "8b"), num_layers=32))
-    print(json.dumps(losses | counts))
+    print(json.dumps({"rounds": {"seconds per step": _compare_times(options.rounds)}, **losses, **counts}))
 
 
 def save_model(folder: Path, *, num_layers: int) -> Path:
@@ -115,6 +137,27 @@ def run_case(case: ZeroCase) -> ZeroResult:
     with closing(Ranks()) as ranks:
         result: ZeroResult = ranks.run(2 if case.world_size == 2 else 1, _run_rank, case)[0]
     return result
+
+
+def _compare_times(num_rounds: int) -> dict[str, list[float]]:
+    model = Path(snapshot_download(TIMED_MODEL, allow_patterns=["*config.json", "*token*.json", "model.safetensors"]))
+
+    def measure(side: str) -> float:
+        with closing(Ranks()) as ranks:
+            return max(ranks.run(2, _time_rank, ZeroCase(side, model, "fp32", num_micro_batches=1, shrink=1)))
+
+    return take_turns({"raylm": partial(measure, "deepspeed"), "stock": partial(measure, "stock")}, num_rounds)
+
+
+def _time_rank(rank: int, world_size: int, case: ZeroCase) -> float:
+    os.environ.update(RANK=str(rank), WORLD_SIZE=str(world_size))
+    take_step = _start_stock(case) if case.side == "stock" else _start_raylm(case)
+    seconds = []
+    for input_ids in np.random.default_rng(rank).integers(1000, 9000, (5, case.num_micro_batches, TIMED_TOKENS)):
+        started = time.perf_counter()
+        take_step(input_ids)
+        seconds.append(time.perf_counter() - started)
+    return median(seconds[2:])
 
 
 def _compare_losses(model: Path) -> dict[str, dict[str, Any]]:
@@ -172,7 +215,7 @@ def _run_rank(rank: int, world_size: int, case: ZeroCase) -> ZeroResult:
 
 def _start_stock(case: ZeroCase) -> TakeStep:
     config = {
-        "zero_optimization": _shrink_limits({"stage": 3, **case.tuning}),
+        "zero_optimization": _shrink_limits({"stage": 3, **case.tuning}, case),
         "bf16": {"enabled": case.precision == "bf16"},
         "gradient_clipping": 1.0,
         "train_micro_batch_size_per_gpu": 1,
@@ -206,34 +249,36 @@ def _start_raylm(case: ZeroCase) -> TakeStep:
     config = make_config(case.model, Path("unused"), *settings)
     loss_defaults = cross_entropy.next_token_loss.__kwdefaults__
     assert loss_defaults
-    loss_defaults["chunk_tokens"] //= SHRINK
-    cross_entropy.PRODUCT_ELEMENTS //= SHRINK**2
+    loss_defaults["chunk_tokens"] //= case.shrink
+    cross_entropy.PRODUCT_ELEMENTS //= case.shrink**2
     module = load_module(config, CPU, case.precision).train()
     make_optimizer = partial(build_optimizer, config=config.optimizer)
     strategy: Strategy
     if case.side == "fsdp":
         strategy = FsdpStrategy(module, make_optimizer, CPU, config.fsdp, case.precision)
     else:
-        engine_config = build_deepspeed_config(config, hidden_size=HIDDEN_SIZE, precision=case.precision)
-        engine_config["zero_optimization"] = _shrink_limits(engine_config["zero_optimization"])
+        engine_config = build_deepspeed_config(config, hidden_size=case.hidden_size, precision=case.precision)
+        if case.shrink > 1:
+            engine_config["zero_optimization"] = _shrink_limits(engine_config["zero_optimization"], case)
         strategy = DeepspeedStrategy(module, make_optimizer, CPU, engine_config, case.precision)
 
     def take_step(input_ids: np.ndarray) -> float:
-        batches = [collate([ids], [np.ones(NUM_TOKENS, bool)]) for ids in input_ids]
+        batches = [collate([ids], [np.ones(len(ids), bool)]) for ids in input_ids]
         return train_step(strategy, batches, max_grad_norm=1.0, precision=case.precision, step=1).loss
 
     return take_step
 
 
-def _shrink_limits(zero: dict[str, Any]) -> dict[str, Any]:
-    """Scales ZeRO's limits, which default to 1e9, and sizes its buckets as both raylm and the Trainer do at 8B."""
+def _shrink_limits(zero: dict[str, Any], case: ZeroCase) -> dict[str, Any]:
+    """Scales ZeRO's limits, which default to 1e9, and sizes its buckets as the Trainer does, and raylm at 8B."""
     limits = ("sub_group_size", "stage3_max_live_parameters", "stage3_max_reuse_distance")
+    hidden_size = case.hidden_size
     return {
         **zero,
-        **{key: int(zero.get(key, 1e9) / SHRINK**2) for key in limits},
-        "reduce_bucket_size": HIDDEN_SIZE**2,
-        "stage3_prefetch_bucket_size": HIDDEN_SIZE**2 * 9 // 10,
-        "stage3_param_persistence_threshold": HIDDEN_SIZE * 10,
+        **{key: int(zero.get(key, 1e9) / case.shrink**2) for key in limits},
+        "reduce_bucket_size": hidden_size**2,
+        "stage3_prefetch_bucket_size": hidden_size**2 * 9 // 10,
+        "stage3_param_persistence_threshold": hidden_size * 10,
     }
 
 

@@ -14,6 +14,7 @@ from raylm.config.load import load_config
 from raylm.config.sweep import SweepConfig
 from raylm.data import thinking
 from raylm.data.inspection.preview import mark_trained, preview_rows
+from raylm.data.templates.resolve import template_thinks
 from raylm.errors import DataError
 from raylm.inference.generate import check_generation
 from raylm.runs.attempts import read_attempts
@@ -172,4 +173,4 @@ def test_any_variable_can_open_or_close_the_thinking(tmp_path: Path) -> None:
 
 def thinks(file: Path, **settings: object) -> bool:
     data = load_config(DataConfig, {"train": "rows.jsonl", **settings})
-    return thinking.template_thinks(data.template, build_template_tokenizer(file), file.stem, data.chat_template_kwargs)
+    return template_thinks(data.template, build_template_tokenizer(file), file.stem, data.chat_template_kwargs)

@@ -6,7 +6,7 @@ from torch.nn.functional import cross_entropy, linear
 
 from raylm.models.structure import OutputLayer
 from raylm.objectives.cross_entropy import compute_token_log_probs, next_token_loss
-from raylm.training.planning.trace import _LiveMemoryMode
+from raylm.training.planning.trace import LiveMemoryMode
 
 
 @pytest.mark.parametrize("chunk", [1, 3, 1024])
@@ -82,7 +82,7 @@ def test_only_one_chunk_of_logits_exists_at_a_time(compute: Callable[..., torch.
     hidden = torch.empty(300, 4, device="meta", requires_grad=True)
     weight = torch.empty(1000, 4, device="meta", requires_grad=trains_head)
     labels = torch.empty(300, dtype=torch.int64, device="meta")
-    with _LiveMemoryMode([hidden, weight, labels]) as memory:
+    with LiveMemoryMode([hidden, weight, labels]) as memory:
         compute(hidden, OutputLayer(weight), labels, chunk_tokens=100).sum().backward()
     assert 1 <= memory.peak / (100 * 1000 * 4) < 1.1
 
