@@ -71,9 +71,11 @@ class PieceTokenizer:
         """
         positions = slice_.list_rows()
         count_before = self._count_rows_with_images()
-        self._tokenize_rows(parse_slice(slice_.piece, content, positions[:1]))
+        is_whole = slice_.num_rows == slice_.piece.num_rows
+        if not is_whole:  # the first row shows whether the dataset has images
+            self._tokenize_rows(parse_slice(slice_.piece, content, positions[:1]))
         is_uncached = isinstance(self._rows, PromptReader) or self._count_rows_with_images() > count_before
-        needs_whole = slice_.num_rows == slice_.piece.num_rows or not (only_slice or is_uncached)
+        needs_whole = is_whole or not (only_slice or is_uncached)
         rows = parse_piece(slice_.piece, content) if needs_whole else parse_slice(slice_.piece, content, positions)
         table = self._tokenize_rows(rows)
         if not (needs_whole or is_uncached) and LABELED in pc.unique(table["kind"]).to_pylist():
