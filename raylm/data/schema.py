@@ -36,6 +36,8 @@ _LOSS_KEYS = ("train", "loss", "weight", "loss_weight")
 """Keys that remove the loss of a message: in raylm, AgentInstruct, OpenAI's format and LLaMA-Factory."""
 MESSAGE_KEYS = frozenset((*_TEXT_KEYS, *_LOSS_KEYS, "tool_calls", "function_call", "tool_call_id"))
 """Supported message keys. Any others are counted and ignored."""
+_BASIC_KEYS = frozenset(("role", "content", "from", "value"))
+"""The keys for a message's role and text, in OpenAI's style and in ShareGPT's."""
 MESSAGE_LISTS = ("messages", "prompt", "completion", "chosen", "rejected")
 """The keys that hold message lists in a parsed row's value."""
 _LIKELY_ROLES = {
@@ -148,8 +150,9 @@ def build_conversation(messages: list[Message], instance: Mapping[str, Any]) -> 
         if not isinstance(options, dict):
             raise WrongType("chat_template_kwargs", options, "an object")
         conversation["chat_template_kwargs"] = options
-    if any(message["role"] == "system" for message in conversation["messages"][1:]):
-        raise RowProblem("has a system message after the first message.")
+    for message in conversation["messages"][1:]:
+        if message["role"] == "system":
+            raise RowProblem("has a system message after the first message.")
     return conversation
 
 
@@ -177,15 +180,16 @@ def parse_messages(raw: list[Any], role_map: Mapping[str, str]) -> list[Message]
     messages: list[Message] = []
     for position, message in enumerate(raw):
         parsed = _parse_message(f"message {position}", message, role_map)
-        previous: Message = messages[-1] if messages else {}
-        is_call_turn = message.get("role", message.get("from")) not in _PLAIN_ROLES and not parsed["content"]
-        calls = parsed.get("tool_calls")
-        is_same_turn = previous.get("role") == "assistant"
-        if calls and is_call_turn and is_same_turn and previous.get("train") == parsed.get("train"):
-            previous["tool_calls"] = [*previous.get("tool_calls", ()), *calls]
+        if parsed.get("tool_calls") and messages and _continues_turn(messages[-1], parsed, message):
+            messages[-1]["tool_calls"] = [*messages[-1].get("tool_calls", ()), *parsed["tool_calls"]]
         else:
             messages.append(parsed)
     return messages
+
+
+def _continues_turn(previous: Message, parsed: Message, raw: Mapping[str, Any]) -> bool:
+    is_call_turn = raw.get("role", raw.get("from")) not in _PLAIN_ROLES and not parsed["content"]
+    return is_call_turn and previous["role"] == "assistant" and previous.get("train") == parsed.get("train")
 
 
 def parse_tools(raw: JsonValue, key: str = "tools") -> list[Tool]:
@@ -289,6 +293,8 @@ def _parse_message(where: str, message: JsonValue, role_map: Mapping[str, str]) 
         )
     if calls and content is None:
         content = ""
+    if isinstance(content, str) and not calls and _BASIC_KEYS.issuperset(message):  # nothing else to parse
+        return {"role": role, "content": check_text(content, f"{where} ({role})")}
     if role == "assistant" and _is_json_content(content):
         content = format_as_text(content)
     parts = _parse_content(content, f"{where} ({role})")

@@ -159,8 +159,10 @@ def format_completion(value: JsonValue, key: str) -> JsonValue:
     Raises:
         RowProblem: For an object that only wraps the real completion.
     """
+    if value is None or isinstance(value, str):
+        return value
     objects = [item for item in (value if isinstance(value, list) else [value]) if isinstance(item, dict)]
-    if value is None or any(map(_is_meant_as_message, objects)):
+    if any(map(_is_meant_as_message, objects)):
         return value
     if any(map(_is_wrapped_text, objects)):
         remedy = "Store only the text. To train on the JSON itself, store it as a string."

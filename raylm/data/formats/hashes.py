@@ -50,7 +50,8 @@ def hash_conversation(
             parts.append([])
         has_question = has_question or message["role"] == "user"
         parts[-1] += _list_texts([message])
-        parts[-1] += islice(remaining_images, len(message.get("images", ())))
+        if "images" in message:
+            parts[-1] += islice(remaining_images, len(message["images"]))
     parts[-1] += remaining_images
     prefixes = tuple(_hash_prefixes([*parts, completions] if completions else parts))
     prompt_hash = prefixes[len(parts) - 1]
@@ -89,7 +90,8 @@ def _list_texts(messages: Iterable[Mapping[str, Any]]) -> list[str]:
     texts = []
     for message in messages:
         texts.append(message["content"])
-        texts += [json.dumps(call["function"], sort_keys=True) for call in message.get("tool_calls", ())]
+        if "tool_calls" in message:
+            texts += [json.dumps(call["function"], sort_keys=True) for call in message["tool_calls"]]
     return texts
 
 
@@ -107,7 +109,9 @@ def _split_row(row: ParsedRow) -> tuple[Sequence[Mapping[str, Any]], list[str]]:
         completions = (message for key in ("completion", "chosen", "rejected") for message in fields.get(key, ()))
         return fields["prompt"], _list_texts(completions)
     messages = fields["messages"]
-    end = max(position for position, message in enumerate(messages) if message["role"] == "assistant")
+    end = len(messages) - 1
+    while messages[end]["role"] != "assistant":
+        end -= 1
     return messages[:end], _list_texts(messages[end:])
 
 

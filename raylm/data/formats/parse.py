@@ -72,7 +72,7 @@ RowValue = str | tuple[str, str] | tuple[list[int], list[int]] | Mapping[str, An
 """A parsed row's value. The type depends on the row's kind."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class ParsedRow:
     """A parsed row.
 
@@ -139,7 +139,7 @@ class ParsedRow:
         if self.kind != "conversation" or not self.has_text_prompt or self.fields.keys() != {"messages"}:
             return None
         messages = self.fields["messages"]
-        if len(messages) != 2 or any(message.keys() != {"role", "content"} for message in messages):
+        if len(messages) != 2 or not messages[0].keys() == messages[1].keys() == {"role", "content"}:
             return None
         return messages[0]["content"], messages[1]["content"]
 
@@ -147,14 +147,18 @@ class ParsedRow:
     def omitted(self) -> list[str]:
         """Descriptions of the keys that are not used."""
         keys = [f"the message key {key}" for key in self.ignored_keys]
-        return keys + [describe_column(key) for key in self.ignored_columns]
+        return [*keys, *map(describe_column, self.ignored_columns)]
 
     @property
     def has_images(self) -> bool:
         """Whether any of the row's messages has images."""
         if not isinstance(self.value, dict):
             return False
-        return any("images" in message for key in MESSAGE_LISTS for message in self.value.get(key, ()))
+        for key in MESSAGE_LISTS:
+            for message in self.value.get(key, ()):
+                if "images" in message:
+                    return True
+        return False
 
 
 @dataclass(frozen=True, slots=True)
@@ -176,11 +180,11 @@ class _TrackedRow(dict[str, Any]):
 
     def __getitem__(self, key: str) -> Any:
         self.read_keys.add(key)
-        return super().__getitem__(key)
+        return dict.__getitem__(self, key)
 
     def get(self, key: str, default: Any = None) -> Any:
         self.read_keys.add(key)
-        return super().get(key, default)
+        return dict.get(self, key, default)
 
 
 def parse_row(
@@ -203,9 +207,9 @@ def parse_row(
     own_names = find_own_names(instance, aliases) if aliases else {}
     name = detect_format(renamed, own_names) if format_name == "auto" else format_name
     spec = FORMATS[name]
-    missing = [key for key in spec.keys if key not in renamed]
-    if missing:
-        raise LayoutProblem(f"has no {missing[0]}, which format {name} needs.")
+    for key in spec.keys:
+        if key not in renamed:
+            raise LayoutProblem(f"has no {key}, which format {name} needs.")
     tracked = _TrackedRow(renamed)
     try:
         row = spec.parse(tracked, role_map)
@@ -217,24 +221,24 @@ def parse_row(
         row = _attach_images(row, renamed.get("images"))
     except RowProblem as problem:
         raise name_columns_in(problem, {**own_names, **columns}) from None
-    if unread := sorted(columns.keys() - tracked.read_keys - set(IMAGE_KEYS)):
+    if columns and (unread := sorted(columns.keys() - tracked.read_keys - set(IMAGE_KEYS))):
         raise LayoutProblem(f"has {unread[0]} in `columns`, but its other columns match a format without {unread[0]}.")
+    texts = {key: value for key, value in renamed.items() if key in tracked.read_keys and isinstance(value, str)}
     required_keys: tuple[str, ...] = _COMPLETION_KEYS
     if row.kind == "conversation":  # an image needs no prompt
         required_keys += _PROMPT_KEYS
-    empty = [key for key in required_keys if key in tracked.read_keys and not str(renamed.get(key, 0)).strip()]
+    if empty := [key for key in required_keys if key in texts and not texts[key].strip()]:
+        row.empty = name_columns(empty[0], {**own_names, **columns})
     unread_keys = renamed.keys() - tracked.read_keys - {"images", *spec.metadata}
     unused = {own_names.get(key, key) for key in unread_keys if has_value(renamed[key])}
-    replaced = (instance.keys() & columns.keys()) - get_mapped_columns(columns)
-    unused |= {key for key in replaced if has_value(instance[key])}
-    return replace(
-        row,
-        ignored_keys=find_ignored_keys(renamed),
-        ignored_columns=tuple(sorted(map(as_utf8, unused))),
-        empty=name_columns(empty[0], {**own_names, **columns}) if empty else "",
-        has_text_prompt=any(key in tracked.read_keys and isinstance(renamed.get(key), str) for key in _PROMPT_KEYS),
-        may_be_chat=may_be_chat and row.kind == "text2text",
-    )
+    if columns:
+        replaced = (instance.keys() & columns.keys()) - get_mapped_columns(columns)
+        unused |= {key for key in replaced if has_value(instance[key])}
+    row.ignored_keys = find_ignored_keys(renamed)
+    row.ignored_columns = tuple(sorted(map(as_utf8, unused)))
+    row.has_text_prompt = not texts.keys().isdisjoint(_PROMPT_KEYS)
+    row.may_be_chat = may_be_chat and row.kind == "text2text"
+    return row
 
 
 def describe_column(name: str) -> str:

@@ -20,7 +20,7 @@ from raylm.data.schema import Message
 _PAIR_KINDS = ("preference", "ranked", "scored")
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class RowConversations:
     """The one or two conversations of a training row.
 

@@ -8,6 +8,7 @@ don't use vLLM's reasoning parsers, since each covers one model family and the u
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import astuple, dataclass
+from functools import lru_cache
 from typing import TYPE_CHECKING, Any
 
 from raylm.models.tokenizer import list_control_tokens
@@ -237,6 +238,8 @@ def _find_opened_markers(prompt: str, markers: Sequence[ReasoningMarkers]) -> Re
 def _select_markers(text: str, markers: Sequence[ReasoningMarkers]) -> ReasoningMarkers | None:
     """Returns the markers that a completion uses. Those with which it begins come first, because thinking and answer
     can quote others."""
+    if not _compile_any_marker(*markers).search(text):
+        return None
     start = text.lstrip()
     candidates = list(_iterate_candidates(text, markers))
     matching = [candidate for candidate in candidates if candidate.opening and start.startswith(candidate.opening)]
@@ -247,6 +250,16 @@ def _select_markers(text: str, markers: Sequence[ReasoningMarkers]) -> Reasoning
         return matching[0]
     variants = [candidate for candidate in matching if candidate.opening == matching[0].opening]
     return next((candidate for candidate in variants if candidate.answer_start in text), matching[0])
+
+
+@lru_cache
+def _compile_any_marker(*markers: ReasoningMarkers) -> re.Pattern[str]:
+    """Returns a regex that finds any candidate's markers, so that one search rules out a text without thinking."""
+    texts = []
+    for candidate in (*markers, *_USUAL_MARKERS, APRIEL_MARKERS):
+        texts.append(candidate.separator or candidate.closing)
+        texts += filter(None, (candidate.opening, candidate.answer_start))
+    return re.compile("|".join([_THINK_TAG.pattern, *map(re.escape, texts)]))
 
 
 def _has_markers(text: str, markers: ReasoningMarkers) -> bool:

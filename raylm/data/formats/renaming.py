@@ -18,6 +18,7 @@ Aliases = Mapping[str, str]
 IMAGE_KEYS = ("images", "image")
 MESSAGE_COLUMNS = ("messages", "conversations", "chosen_messages", "rejected_messages")
 TEXT_OR_MESSAGE_COLUMNS = ("prompt", "completion", "chosen", "rejected", "preferred_output", "non_preferred_output")
+_LIST_COLUMNS = (*MESSAGE_COLUMNS, *TEXT_OR_MESSAGE_COLUMNS)
 COMPLETION_KEYS = ("answer", "completion", "output", "response", "chosen", "rejected")
 PROMPT_SOURCE_KEYS = (
     "prompt",
@@ -111,9 +112,8 @@ def name_columns_in(problem: RowProblem, columns: Columns) -> RowProblem:
 def find_ignored_keys(instance: Mapping[str, Any]) -> tuple[str, ...]:
     """Returns the keys of messages that have a value but are not used."""
     ignored: set[str] = set()
-    for name in (*MESSAGE_COLUMNS, *TEXT_OR_MESSAGE_COLUMNS):
-        messages = instance.get(name)
-        if type(messages) is not list:
+    for name, messages in instance.items():
+        if type(messages) is not list or name not in _LIST_COLUMNS:
             continue
         for message in messages:
             if type(message) is dict and len(message) > 2:  # nearly all messages have only a role and a content

@@ -84,15 +84,15 @@ class AssistantTurnRenderer:
         """
         sequences: list[AssistantSpans] = []
         trailing_text = ""
-        first_user_turn = next((position for position, message in enumerate(messages) if message["role"] == "user"), 0)
         for position, message in enumerate(messages):
             if message["role"] != "assistant" or position == 0:
                 continue
             try:
                 prompt = self._render(messages[:position], tools, options, add_generation_prompt=True)
             except RowProblem:
-                if position < first_user_turn:  # a system message alone is no prompt either: Qwen 3.5
-                    continue
+                roles = [other["role"] for other in messages]
+                if "user" in roles and position < roles.index("user"):
+                    continue  # a system message alone is no prompt either: Qwen 3.5
                 raise
             turn_text, trailing_text = self._render_turn(messages[: position + 1], tools, options, prompt)
             if not sequences or not prompt.startswith(sequences[-1].text):
@@ -142,7 +142,7 @@ class AssistantTurnRenderer:
         except (RowProblem, ValueError):
             return None
         header = before[: self._find_token_start(before, measure_common_prefix(prompt, before))]
-        ends = self.get_end_tokens()
+        ends = list(self.end_tokens)
         if not any(end in after for end in ends):  # turns within a conversation end with another token
             ends += [token[0] for token in self._control.finditer(after)][:1]
         if not header.strip() or not ends:
@@ -152,9 +152,10 @@ class AssistantTurnRenderer:
             stop += r"|\Z"
         return re.compile(f"{re.escape(header)}(.*?)(?=({stop}))", re.DOTALL)
 
-    def get_end_tokens(self) -> list[str]:
-        """Returns the control tokens that end assistant turns, without and with tool calls."""
-        return list(dict.fromkeys(end.token for end in (self.plain_ending, self.call_ending) if end.token))
+    @cached_property
+    def end_tokens(self) -> tuple[str, ...]:
+        """The control tokens that end assistant turns, without and with tool calls."""
+        return tuple(dict.fromkeys(end.token for end in (self.plain_ending, self.call_ending) if end.token))
 
     def _find_ending(self, messages: list[Message], next_message: Message, tools: Sequence[Tool] | None) -> TurnEnding:
         """Determines the end of assistant turns, by comparing the text after a turn at the end of a conversation and

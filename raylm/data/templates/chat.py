@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 from raylm.data.formats.reasoning import ReasoningMarkers, split_reasoning
 from raylm.data.formats.segments import Rendering, Segment
 from raylm.data.problems import DROPPED_THINKING, DropReason, RowProblem, UnusedRow
-from raylm.data.schema import Message, Tool
+from raylm.data.schema import Message
 from raylm.data.templates.assistant_spans import PROBE_TOOL, AssistantSpans, AssistantTurnRenderer
 from raylm.data.templates.jinja import UNSUPPORTED, JinjaRenderer, list_variables
 from raylm.data.templates.reasoning_probe import find_markers
@@ -37,6 +37,10 @@ _NAMES = {
 }
 
 
+_Outline = tuple[tuple[str, bool, bool, int], ...]
+"""For each message: its role, whether it has text, whether it has thinking, and its number of tool calls."""
+
+
 class ChatTemplate:
     """A chat template and the tokenizer that defines its control tokens."""
 
@@ -58,7 +62,7 @@ class ChatTemplate:
             jinja: Source of the template; None for the tokenizer's own.
             options: Variables of the template, such as `enable_thinking`.
             suggest: Returns the remedy for a conversation that the template does not support. Its argument is the
-                result of `_mark_texts` and the options, as JSON.
+                result of `_mark`.
             is_fallback: Whether raylm chose it because the model has none. It then applies only to conversations.
         """
         self.name = name
@@ -73,6 +77,7 @@ class ChatTemplate:
             self._render, list_control_tokens(tokenizer), tokenizer.eos_token or ""
         )
         # Limited, because rows can have variables of their own, such as a date.
+        self._cached_mark = lru_cache(maxsize=512)(self._mark)
         self._cached_find_dropped = lru_cache(maxsize=512)(self._find_dropped)
         self._suggest_remedy = lru_cache(maxsize=512)(suggest)
 
@@ -84,8 +89,9 @@ class ChatTemplate:
         """
         messages = conversation["messages"]
         tools = conversation.get("tools")
-        options = self._options | conversation.get("chat_template_kwargs", {})
-        marked = json.dumps([*_mark_texts(messages, tools=bool(tools)), options])
+        row_options = conversation.get("chat_template_kwargs", {})
+        options = self._options | row_options
+        marked = self._cached_mark(_outline(messages), bool(tools), json.dumps(row_options) if row_options else "{}")
         dropped_part, drops_tools = self._cached_find_dropped(marked)
         if dropped_part:
             raise RowProblem(f"{self.name} drops {dropped_part}.", self._suggest_remedy(marked))
@@ -97,8 +103,8 @@ class ChatTemplate:
         if not sequences:
             raise UnusedRow(DropReason.NO_LOSS, "has no assistant turn that follows a prompt.")
         dropped = "the list of tools" if drops_tools else ""
-        if unknown := sorted(conversation.get("chat_template_kwargs", {}).keys() - self.variables):
-            dropped = f"the variable {unknown[0]}"
+        if unknown := row_options.keys() - self.variables:
+            dropped = f"the variable {min(unknown)}"
         if not _shows_thinking(messages, sequences, self.reasoning_markers):
             dropped = DROPPED_THINKING
         if dropped:
@@ -170,6 +176,12 @@ class ChatTemplate:
                     markups.add((before.rstrip()[-6:], after.strip()))
         return markups
 
+    def _mark(self, outline: _Outline, has_tools: bool, row_options: str) -> str:
+        """Returns the messages, tools and options of a marked conversation (`_mark_texts`). The result and
+        `row_options` are JSON."""
+        tools = [PROBE_TOOL] if has_tools else []
+        return json.dumps([_mark_texts(outline), tools, self._options | json.loads(row_options)])
+
     def _find_dropped(self, marked: str) -> tuple[str, bool]:
         """Returns the part of a marked conversation for which rows are rejected, or "", and whether its tools are
         dropped."""
@@ -193,7 +205,7 @@ class ChatTemplate:
 
     def get_end_tokens(self) -> list[str]:
         """Returns the control tokens that end assistant turns."""
-        return self._turn_renderer.get_end_tokens()
+        return list(self._turn_renderer.end_tokens)
 
     def to_jinja(self, system: str | None = None) -> str:
         """Returns the template for servers, with `system` and the options as defaults, except the date."""
@@ -249,27 +261,34 @@ def _shows_thinking(
     return True
 
 
-def _mark_texts(messages: Sequence[Message], *, tools: bool) -> tuple[list[Message], list[Tool]]:
-    """Returns the conversation and its tools, with a mark in place of each content, thinking and argument.
+def _outline(messages: Sequence[Message]) -> _Outline:
+    outline = []
+    for message in messages:
+        num_calls = len(message.get("tool_calls") or ())
+        outline.append((message["role"], bool(message["content"].strip()), bool(message.get("reasoning")), num_calls))
+    return tuple(outline)
+
+
+def _mark_texts(outline: _Outline) -> list[Message]:
+    """Returns a conversation with a mark in place of each content, thinking and argument.
 
     Rendering it shows what a template drops. That depends on the roles and rarely on the content.
     """
     marked: list[Message] = []
     total_calls = 0
-    for position, message in enumerate(messages):
-        content = f"Vx{position}c5xV" if message["content"].strip() else ""
-        marked_message: Message = {"role": message["role"], "content": content}
-        if message.get("reasoning"):
+    for position, (role, has_text, has_thinking, num_calls) in enumerate(outline):
+        marked_message: Message = {"role": role, "content": f"Vx{position}c5xV" if has_text else ""}
+        if has_thinking:
             marked_message["reasoning"] = f"Vx{position}r5xV"
-        for _ in message.get("tool_calls") or ():  # gpt-oss renders only a turn's first call
+        for _ in range(num_calls):  # gpt-oss renders only a turn's first call
             function = {"name": "f", "arguments": {"x": f"Vx{total_calls}a5xV"}}
             call = {"type": "function", "id": f"call{total_calls:05}", "function": function}
             marked_message.setdefault("tool_calls", []).append(call)
             total_calls += 1
-        if message["role"] == "tool":
+        if role == "tool":
             marked_message |= {"name": "f", "tool_call_id": f"call{max(total_calls - 1, 0):05}"}
         marked.append(marked_message)
-    return marked, [PROBE_TOOL] if tools else []
+    return marked
 
 
 def _find_dropped(marked: Sequence[Message], sequences: Sequence[AssistantSpans]) -> str:

@@ -54,7 +54,7 @@ class JinjaRenderer:
             RowProblem: The template rejects the conversation, fails, or violates the sandbox.
             ModelError: It is not valid Jinja.
         """
-        served = [_convert_for_template(message) for message in messages]
+        served = list(map(_convert_for_template, messages))
         if messages and messages[-1].get("reasoning"):  # vLLM sets this key only for the last message
             served[-1]["thinking"] = messages[-1]["reasoning"]
         tool_list = list(tools) if tools else None
@@ -128,7 +128,9 @@ def _mentions_images(source: str) -> bool:
 
 def _convert_for_template(message: Mapping[str, Any]) -> dict[str, Any]:
     """Returns the message in the form in which vLLM passes it to templates: with its thinking under two keys."""
-    served = {key: value for key, value in message.items() if key not in ("train", "images")}
+    served = dict(message)
+    served.pop("train", None)
+    served.pop("images", None)
     if thinking := message.get("reasoning"):
         served["reasoning_content"] = thinking
     return served

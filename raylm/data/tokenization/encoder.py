@@ -16,7 +16,7 @@ import unicodedata
 from collections.abc import Callable, Sequence
 from copy import deepcopy
 from functools import cached_property
-from itertools import chain
+from itertools import chain, pairwise
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -95,8 +95,10 @@ class Encoder:
         segments = [segment for row in rows for segment in row]
         mask, joined = self._compute_loss_mask(ids, offsets[:-1], offsets[1:], segments, _count_bytes)
         mask[boundaries[:-1][np.diff(boundaries) > 0]] = False
-        spans = map(slice, boundaries, boundaries[1:])
-        return [TokenSequence(ids[span], mask[span], is_joined=bool(joined[span].any())) for span in spans]
+        sequences = [TokenSequence(ids[start:end], mask[start:end]) for start, end in pairwise(boundaries.tolist())]
+        for position in np.searchsorted(boundaries, np.flatnonzero(joined), side="right") - 1:
+            sequences[position].is_joined = True
+        return sequences
 
     def _encode_with_offsets(self, rows: Sequence[Sequence[Segment]]) -> list[TokenSequence]:
         texts = ["".join([segment.text for segment in row]) for row in rows]

@@ -29,7 +29,7 @@ _NO_END = "an end token, which the tokenizer lacks: set eos_token in tokenizer_c
 _FOREIGN_MARKUP = "Another model's control tokens, such as <s> or [INST], are kept as text. Check data.template."
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class RenderedRow:
     """A dataset row with one rendering for each of its conversations, such as the chosen and the rejected one."""
 
@@ -82,8 +82,9 @@ class RowRenderer:
         Raises:
             RowProblem: Training doesn't support this kind of row, or its messages or images can't be rendered.
         """
-        rows = tuple(self._add_system_prompt(self.convert_text_pair(row)) for row in conversations.rows)
-        return RenderedRow(replace(conversations, rows=rows), [self.render(row, file) for row in rows])
+        rows = [self._add_system_prompt(self.convert_text_pair(row)) for row in conversations.rows]
+        renderings = [self.render(row, file) for row in rows]
+        return RenderedRow(RowConversations(tuple(rows), conversations.kind, conversations.value), renderings)
 
     def convert_text_pair(self, row: ParsedRow) -> ParsedRow:
         """Returns two text columns as a conversation, unless they have to stay bare. Other rows are unchanged."""
@@ -122,8 +123,7 @@ class RowRenderer:
             return self._render_chat_text(segments, end_tokens)
         if row.kind in ("conversation", "image_text"):
             rendering = self.render_conversation(row.fields, file)
-            prompts = (message["content"] for message in row.fields["messages"] if message["role"] == "user")
-            if row.has_text_prompt and any(map(self._written.find_foreign_markup, prompts)):
+            if row.has_text_prompt and self._has_foreign_markup(row.fields["messages"]):
                 return Rendering(rendering.sequences, rendering.dropped or _FOREIGN_MARKUP)
             return rendering
         if row.kind == "tokens":
@@ -147,13 +147,13 @@ class RowRenderer:
             raise RowProblem(
                 "is a conversation, but the tokenizer has no chat template.", "Set data.template to a preset."
             )
-        if not any(message["role"] == "assistant" for message in conversation["messages"]):
+        messages = list(map(dict, conversation["messages"]))
+        replies = [message for message in messages if message["role"] == "assistant"]
+        if not replies:
             raise RowProblem("has no assistant message to train on.")
         end_tokens = template.get_end_tokens()
-        messages = [dict(message) for message in conversation["messages"]]
-        for message in messages:
-            if message["role"] == "assistant":
-                message["content"] = self._written.strip_ends(message["content"], end_tokens)
+        for reply in replies:
+            reply["content"] = self._written.strip_ends(reply["content"], end_tokens)
         escaped, replaced = self._escaper.replace_tokens({**conversation, "messages": messages})
         rendering = template.render(escaped)
         sequences = rendering.sequences
@@ -166,6 +166,10 @@ class RowRenderer:
         if not dropped and not end_tokens:
             dropped = _NO_END
         return Rendering(sequences, dropped)
+
+    def _has_foreign_markup(self, messages: Sequence[Mapping[str, Any]]) -> bool:
+        prompts = [message["content"] for message in messages if message["role"] == "user"]
+        return any(map(self._written.find_foreign_markup, prompts))
 
     def _add_system_prompt(self, row: ParsedRow) -> ParsedRow:
         """Adds `data.system` to a conversation without a system prompt. Returns other rows unchanged."""

@@ -1,10 +1,11 @@
 """Converts dataset rows to token ids and loss masks, one Arrow batch at a time.
 
-Each row is parsed (data/formats/), rendered (row_renderer.py), encoded (encoder.py) and truncated.
+Each row is parsed (data/formats/), rendered (row_renderer.py), encoded (encoder.py) and truncated. The dataclasses that
+carry a row between these steps aren't frozen, because a frozen one takes several times as long to create.
 """
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -83,6 +84,7 @@ TOKENS_SCHEMA = pa.schema(
 """`images`: URIs of the images (data/formats/images.py), null if there are none."""
 
 _NO_TOKENS = TokenSequence(np.zeros(0, np.int32), np.zeros(0, bool))
+_NO_HASHES = SplitHashes()
 
 
 @dataclass(slots=True)
@@ -99,7 +101,7 @@ class _TokenizedRow:
     omitted: list[str]
     first_length: int = 0
     has_split_turns: bool = False
-    hashes: SplitHashes = field(default_factory=SplitHashes)
+    hashes: SplitHashes = _NO_HASHES
 
 
 class RowTokenizer:
@@ -254,7 +256,7 @@ class RowTokenizer:
                 kept.append(tokens)
             else:
                 kept += self._truncate_sequence(segments, tokens, row, file)
-        kept = [tokens for tokens in kept if tokens.loss_mask.any()]
+        kept = [tokens for tokens in kept if np.count_nonzero(tokens.loss_mask)]
         if not kept and longest > limit:
             raise UnusedRow(DropReason.TOO_LONG, f"has {longest} tokens, more than data.max_seq_len={limit}.", longest)
         if not kept:
@@ -366,7 +368,7 @@ def _build_metadata(
         {
             **row_columns,
             "length": len(tokens.input_ids) or rejected_length,
-            "loss_tokens": int(tokens.loss_mask.sum()),
+            "loss_tokens": int(np.count_nonzero(tokens.loss_mask)),
             "digest": _compute_sequence_digest(tokens, tokenized.first_length, kind, value),
             "num_images": len(tokens.images),
             "images": tokens.images or None,
@@ -419,8 +421,8 @@ def _compute_sequence_digest(tokens: TokenSequence, first_length: int, kind: str
     its last 32 bits cover only the row's own sequence, not the completion of another row that is stored with it, so
     that `raylm explain` can check a single row.
     """
-    value_bytes = np.float32(value or 0).tobytes()
     content = tokens.input_ids.tobytes()
+    value_bytes = np.float32(value).tobytes() if value else bytes(4)
     if first_length:
         content += tokens.loss_mask.tobytes() + first_length.to_bytes(4, "little") + value_bytes
     digest = compute_row_digest(content, tokens.images)

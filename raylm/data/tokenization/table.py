@@ -203,7 +203,7 @@ class _StoredViews(NamedTuple):
             yield (slice(start, middle), slice(middle, end)) if first_length else (slice(start, end),)
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class TokenSequence:
     """A tokenized sequence.
 
@@ -227,7 +227,8 @@ def make_row_keys(files: np.ndarray | Sequence[int], indices: np.ndarray | Seque
 
 def compute_row_digest(content: bytes, images: Sequence[str] = ()) -> int:
     """Returns a 64-bit hash of a row's content and its images, given as in `TokenSequence.images`."""
-    content += "".join(image.partition(" ")[0] for image in images).encode()
+    for image in images:
+        content += image.partition(" ")[0].encode()
     return int.from_bytes(hashlib.blake2b(content, digest_size=8).digest(), "little")
 
 
