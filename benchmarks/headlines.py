@@ -151,7 +151,7 @@ HEADLINES = (
         measured="Both turn 80,000 conversations into tokens and loss masks with two running processes, and raylm also "
         "parses the file and writes its cache.",
         depends_on_cpu="no",
-        reason="About half of raylm's time goes to validating, hashing and rendering rows in Python. A machine with "
+        reason="About a third of raylm's time goes to validating, hashing and rendering rows in Python. A machine with "
         "GPUs also tokenizes on its CPUs.",
     ),
     Headline(
@@ -190,7 +190,7 @@ HEADLINES = (
         other="plain serving",
         measured="raylm serves [the example config](../serve/speculative.yaml) with its untuned draft model and then "
         "without it, so these sides don't alternate. Replies are greedy, and end after 40 tokens at most. The details "
-        "add eight requests at once.",
+        "add four and eight requests at once, where raylm drafts fewer tokens on a CPU.",
         depends_on_cpu="partly",
         reason="The acceptance rate carries over to GPUs, but the cost of drafting and verifying doesn't.",
     ),

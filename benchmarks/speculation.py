@@ -1,6 +1,6 @@
 """Compares serving with and without speculative decoding: tokens/s, accepted tokens and equal answers.
 
-    python benchmarks/speculation.py --prompts FILE [--config serve/speculative.yaml] [--concurrencies 1 8]
+    python benchmarks/speculation.py --prompts FILE [--config serve/speculative.yaml] [--concurrencies 1 4 8]
 
 Both servers get the config's settings and the same chats, and decode greedily. No chat is sent twice, and the times
 include reading the prompts. One server runs all its rounds before the other starts, because two might not fit in
@@ -134,7 +134,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--prompts", type=Path, required=True, help="JSON or JSON Lines with `prompt` or `messages`")
     parser.add_argument("--config", type=Path, default=ROOT / "serve/speculative.yaml", help="a Ray Serve config")
-    parser.add_argument("--concurrencies", nargs="+", type=int, default=[1, 8])
+    parser.add_argument("--concurrencies", nargs="+", type=int, default=[1, 4, 8])
     parser.add_argument("--rounds", type=int, default=NUM_ROUNDS)
     parser.add_argument("--max-tokens", type=int, default=256)
     options = parser.parse_args()

@@ -15,5 +15,4 @@ applications:
       speculation:
         method: draft_model # or ngram, without `model`, if answers repeat parts of the prompt
         model: HuggingFaceTB/SmolLM2-135M-Instruct # must have the same vocabulary
-        num_speculative_tokens: 4
-        off_above: 8 # with more concurrent requests, plain batching is often faster
+        num_speculative_tokens: 4 # at most: a busy CPU drafts fewer

@@ -10,7 +10,8 @@ from raylm.errors import suggest_name
 
 MAX_SPECULATIVE_TOKENS = 128
 """Limit of vLLM's rejection sampler."""
-OFF_ABOVE_ON_CPU = 8
+CPU_STEP_TOKENS = 16
+"""About how many tokens a CPU verifies in the time that a step needs for reading the weights anyway."""
 
 
 class SpeculationSpec(NamedTuple):
@@ -61,9 +62,9 @@ class SpeculationConfig(BaseConfig):
     prompt_lookup_max: Annotated[int, Field(ge=1)] | None = None
     """`ngram`: maximum number of tokens to match. Default: 4, or prompt_lookup_min if that is more."""
     off_above: Annotated[int, Field(ge=1)] | Literal["auto"] | None = "auto"
-    """Pause speculation while more than this many requests are running; null never pauses. `auto`: null on a GPU, and 8
-    on a CPU, which has no spare compute beyond that. `benchmarks/speculation.py` shows when speculation stops
-    helping."""
+    """Pause speculation while more than this many requests are running; null never pauses. `auto`: null on a GPU. A CPU
+    has less spare compute, so it proposes fewer tokens as requests add up, and pauses above 8.
+    `benchmarks/speculation.py` shows when speculation stops helping."""
 
     @field_validator("method")
     @classmethod
@@ -99,11 +100,15 @@ class SpeculationConfig(BaseConfig):
         """Number of tokens proposed per step."""
         return self.num_speculative_tokens or self.spec.num_speculative_tokens
 
-    def resolve_off_above(self, *, use_gpu: bool) -> int | None:
-        """Returns `off_above` with `auto` resolved; None if speculation never stops."""
-        if self.off_above != "auto":
-            return self.off_above
-        return None if use_gpu else OFF_ABOVE_ON_CPU
+    def list_tokens_by_load(self, *, use_gpu: bool) -> list[tuple[int, int, int]]:
+        """Returns (fewest, most running requests, tokens to propose) for each range. The last one has no upper end, and
+        there are none if the load doesn't matter."""
+        if self.off_above is None or (self.off_above == "auto" and use_gpu):
+            return []
+        if self.off_above == "auto":
+            counts = range(1, CPU_STEP_TOKENS // 2 + 2)
+            return [(count, count, min(self.num_tokens, CPU_STEP_TOKENS // count - 1)) for count in counts]
+        return [(1, self.off_above, self.num_tokens), (self.off_above + 1, self.off_above + 1, 0)]
 
     def build_speculative_config(self, draft: str | None = None, *, use_gpu: bool) -> dict[str, Any]:
         """Returns vLLM's `speculative_config`. If the method needs a `draft` model, pass its Hub ID or folder."""
@@ -117,11 +122,6 @@ class SpeculationConfig(BaseConfig):
             high = self.prompt_lookup_max
             settings["prompt_lookup_min"] = low or min(2, high or 2)
             settings["prompt_lookup_max"] = high or max(4, low or 4)
-        limit = self.resolve_off_above(use_gpu=use_gpu)
-        if limit is not None:
-            # [first, last, tokens] by number of running requests; the last range has no upper end.
-            settings["num_speculative_tokens_per_batch_size"] = [
-                [1, limit, self.num_tokens],
-                [limit + 1, limit + 1, 0],
-            ]
+        if schedule := self.list_tokens_by_load(use_gpu=use_gpu):
+            settings["num_speculative_tokens_per_batch_size"] = list(map(list, schedule))
         return settings

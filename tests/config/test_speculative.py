@@ -52,13 +52,13 @@ def test_off_above_is_a_schedule_over_running_requests() -> None:
     assert build_dynamic_sd_schedule_lookup(settings["num_speculative_tokens_per_batch_size"], 4, 5)[1:] == [5] * 4
 
 
-def test_by_itself_guessing_stops_on_a_cpu_where_requests_fill_it() -> None:
-    assert section(method="ngram").resolve_off_above(use_gpu=False) == 8
-    assert section(method="ngram").resolve_off_above(use_gpu=True) is None
-    assert section(method="ngram", off_above=3).resolve_off_above(use_gpu=True) == 3
-    assert section(method="ngram", off_above=None).resolve_off_above(use_gpu=False) is None
+def test_by_default_a_cpu_proposes_fewer_tokens_as_requests_add_up() -> None:
+    from vllm.v1.spec_decode.dynamic.utils import build_dynamic_sd_schedule_lookup
+
+    assert section(method="ngram").list_tokens_by_load(use_gpu=True) == []
+    assert section(method="ngram", off_above=None).list_tokens_by_load(use_gpu=False) == []
     schedule = section(method="ngram").build_speculative_config(use_gpu=False)["num_speculative_tokens_per_batch_size"]
-    assert schedule == [[1, 8, 6], [9, 9, 0]]
+    assert build_dynamic_sd_schedule_lookup(schedule, 12, 6)[1:] == [6, 6, 4, 3, 2, 1, 1, 1, 0, 0, 0, 0]
 
 
 def test_every_method_is_one_of_vllms() -> None:
