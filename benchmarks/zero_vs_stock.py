@@ -61,6 +61,8 @@ HIDDEN_SIZE = 4096 // SHRINK
 NUM_TOKENS = 2880 // SHRINK
 NUM_PARAMETERS = 8.03e9
 LEARNING_RATE = 2e-4
+MIN_BUCKET_ELEMENTS = 5_000_000
+"""raylm's floor for `reduce_bucket_size`, which only matters for small models. Stock DeepSpeed gets it too."""
 LMFLOW = {
     "overlap_comm": True,
     "sub_group_size": 1e9,
@@ -258,8 +260,7 @@ def _start_raylm(case: ZeroCase) -> TakeStep:
         strategy = FsdpStrategy(module, make_optimizer, CPU, config.fsdp, case.precision)
     else:
         engine_config = build_deepspeed_config(config, hidden_size=case.hidden_size, precision=case.precision)
-        if case.shrink > 1:
-            engine_config["zero_optimization"] = _shrink_limits(engine_config["zero_optimization"], case)
+        engine_config["zero_optimization"] = _shrink_limits(engine_config["zero_optimization"], case)
         strategy = DeepspeedStrategy(module, make_optimizer, CPU, engine_config, case.precision)
 
     def take_step(input_ids: np.ndarray) -> float:
@@ -270,13 +271,13 @@ def _start_raylm(case: ZeroCase) -> TakeStep:
 
 
 def _shrink_limits(zero: dict[str, Any], case: ZeroCase) -> dict[str, Any]:
-    """Scales ZeRO's limits, which default to 1e9, and sizes its buckets as the Trainer does, and raylm at 8B."""
+    """Scales ZeRO's limits, which default to 1e9, and sizes both sides' buckets as raylm does at full width."""
     limits = ("sub_group_size", "stage3_max_live_parameters", "stage3_max_reuse_distance")
     hidden_size = case.hidden_size
     return {
         **zero,
         **{key: int(zero.get(key, 1e9) / case.shrink**2) for key in limits},
-        "reduce_bucket_size": hidden_size**2,
+        "reduce_bucket_size": max(hidden_size**2, MIN_BUCKET_ELEMENTS // case.shrink**2),
         "stage3_prefetch_bucket_size": hidden_size**2 * 9 // 10,
         "stage3_param_persistence_threshold": hidden_size * 10,
     }

@@ -11,7 +11,7 @@ from raylm.errors import suggest_name
 MAX_SPECULATIVE_TOKENS = 128
 """Limit of vLLM's rejection sampler."""
 CPU_STEP_TOKENS = 16
-"""About how many tokens a CPU verifies in the time that a step needs for reading the weights anyway."""
+"""Roughly how many tokens a CPU can verify per step at little extra cost."""
 
 
 class SpeculationSpec(NamedTuple):
@@ -55,7 +55,7 @@ class SpeculationConfig(BaseConfig):
     model: Annotated[Location, Field(min_length=1), Mark.MODEL] | None = None
     """Draft model or head: Hub ID, folder or run directory."""
     num_speculative_tokens: Annotated[int, Field(ge=1, le=MAX_SPECULATIVE_TOKENS)] | None = None
-    """Number of tokens proposed per step. Default: depends on the method, such as 6 for `ngram` and 4 for
+    """Maximum tokens proposed per step. Default: depends on the method, such as 6 for `ngram` and 4 for
     `draft_model`."""
     prompt_lookup_min: Annotated[int, Field(ge=1)] | None = None
     """`ngram`: minimum number of tokens that must match. Default: 2, or prompt_lookup_max if that is less."""
@@ -63,7 +63,7 @@ class SpeculationConfig(BaseConfig):
     """`ngram`: maximum number of tokens to match. Default: 4, or prompt_lookup_min if that is more."""
     off_above: Annotated[int, Field(ge=1)] | Literal["auto"] | None = "auto"
     """Pause speculation while more than this many requests are running; null never pauses. `auto`: null on a GPU. A CPU
-    has less spare compute, so it proposes fewer tokens as requests add up, and pauses above 8.
+    has less spare compute, so drafts get shorter as more requests run at once, and stop above 8.
     `benchmarks/speculation.py` shows when speculation stops helping."""
 
     @field_validator("method")

@@ -1,7 +1,7 @@
 """Gradient checkpointing saves memory by keeping only each decoder block's input and recomputing its activations in the
 backward pass. Offloading moves these inputs to host memory.
 
-Inputs are offloaded in fixed-size chunks. PyTorch rounds pinned allocations up to a power of two and never frees them,
+Inputs are offloaded in fixed-size chunks. PyTorch rounds pinned allocations up to a power of two and keeps freed ones,
 so whole tensors (`save_on_cpu`, which Transformers uses) can take twice their size, or more if micro-batch lengths
 vary. Copies run on the compute stream and don't overlap with computation.
 """

@@ -40,7 +40,7 @@ def check_optimizer(config: OptimizerConfig) -> None:
 
         try:  # only the constructor can check the values
             build_optimizer([("0.weight", torch.nn.Parameter(torch.zeros(2, 2)))], replace_rates(config))
-        except (TypeError, ValueError, IndexError, AssertionError) as error:
+        except (TypeError, ValueError, IndexError, AssertionError, RuntimeError) as error:
             values = ", ".join(f"{name}={value!r}" for name, value in config.options.items())
             raise ConfigError("optimizer.options", f"{config.name} does not accept {values}: {error}.") from None
 

@@ -121,7 +121,7 @@ def avoid_fragmentation() -> None:
 
 
 def avoid_pinned_rounding() -> None:
-    """Has PyTorch allocate large pinned blocks at their exact size, and release them once they're freed. Pinning is
+    """Makes PyTorch allocate large pinned blocks at their exact size, and release them once they're freed. Pinning is
     slow, so this only suits buffers that last. The user's allocator settings stay, including this one.
 
     Don't use `pinned_max_round_threshold_mb`: PyTorch 2.13 then reuses freed blocks without checking their size.

@@ -106,6 +106,8 @@ def test_unknown_optimizers_and_options_name_the_nearest() -> None:
         check_optimizer(OptimizerConfig(options={"beta": 0.9}))
     with pytest.raises(ConfigError, match=r"adamw does not accept betas=0\.9: "):
         check_optimizer(OptimizerConfig(options={"betas": 0.9}))
+    with pytest.raises(ConfigError, match="foreach=True"):  # it can't be combined with the fused kernel
+        check_optimizer(OptimizerConfig(options={"foreach": True}))
     check_optimizer(OptimizerConfig(options={"betas": [0.8, 0.9]}, learning_rates={"lm_head": 1e-3}))
 
 

@@ -185,7 +185,7 @@ def _count_certain_saves(config: TrainConfig, first_step: int, last_step: int | 
 
 
 def _has_timed_save(config: TrainConfig, num_steps: float, step_s: float) -> bool:
-    """Returns whether a timed checkpoint is due within some steps, and the run can't have stopped by then."""
+    """Returns whether the run is sure to reach a timed checkpoint within `num_steps`."""
     training = config.training
     if training.early_stopping_patience or num_steps < 1:
         return False

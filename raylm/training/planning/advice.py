@@ -1,5 +1,6 @@
 """Finds the smallest change of settings with which a run fits. `search_layouts` checks each candidate."""
 
+import json
 from collections.abc import Iterator
 from dataclasses import replace
 from itertools import product
@@ -151,7 +152,7 @@ def _list_leaner_lisa(config: TrainConfig) -> Iterator[Settings]:
         fewer_layers.append({"lisa.num_active_layers": str(num_layers)})
     yield from fewer_layers
     if embeddings := [name for name in _name_embeddings(config) if name not in config.training.freeze]:
-        patterns = [*config.training.freeze, *embeddings]
+        patterns = [*map(json.dumps, config.training.freeze), *embeddings]  # YAML would misread `*norm`
         frozen = {"training.freeze": f"[{','.join(patterns)}]"}
         yield from (layers | frozen for layers in ({}, *fewer_layers))
 

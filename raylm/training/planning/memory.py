@@ -71,7 +71,8 @@ class Memory:
         required: The weights, gradients and optimizer state that must be on the device.
         loading: Maximum while the model loads.
         peak: Maximum on the device at any time.
-        host: Offloaded tensors as they're pinned, LISA's master weights, and online training's reference weights.
+        host: Offloaded tensors, including the rounding of pinned memory, LISA's master weights, and online training's
+            reference weights.
         exporting: Host memory of the export, which runs after the workers have ended.
     """
 
