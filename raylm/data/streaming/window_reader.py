@@ -336,7 +336,7 @@ class WindowReader:
 
     @cached_property
     def _tokenizer(self) -> PieceTokenizer:
-        return PieceTokenizer(self._dataset.base)
+        return PieceTokenizer(self._dataset.base.copy_with())  # a copy remembers no images from other readers
 
     @cached_property
     def _shared_base(self) -> "ObjectRef[FileDataset]":
