@@ -386,12 +386,13 @@ def test_rows_that_would_stop_a_run_stop_its_plan(
         make_plan(data)
 
 
-def test_a_small_sample_of_a_large_file_is_estimated(make_plan: Any, tmp_path: Path) -> None:
-    """The first rows of the file need not hold a row of the sample."""
+def test_a_small_sample_of_a_large_file_is_counted(make_plan: Any, tmp_path: Path) -> None:
+    """The sample leaves out the malformed row."""
     make_plan = partial(make_plan, "data.piece_bytes=256")
     path = tmp_path / "rows.jsonl"
     path.write_text("\n".join(map(json.dumps, [CHAT, {"messages": []}, *[CHAT] * 4998])))
-    assert make_plan(f"data.train={path}", "data.sample=0.002").sequences == pytest.approx(10, abs=1)
+    num_drawn = (np.random.Generator(np.random.PCG64([0, 0])).random(5000) < 0.002).sum()
+    assert make_plan(f"data.train={path}", "data.sample=0.002").sequences == num_drawn
     assert make_plan(f"data.train={path}", "data.sample=0.002", "data.max_rows=4").sequences == 4
 
 
