@@ -271,7 +271,7 @@ def open_run(piece: CachedPiece, num_copies: int, settings: Mapping[str, int]) -
 
         def count_windows() -> int:
             by_driver = order.num_windows if prepared.is_fully_read else 1
-            return by_driver + len(list(job.run.windows.glob("*.json")))
+            return by_driver + len(list(job.run_dir.windows.glob("*.json")))
 
         yield OpenRun(job.config, make_step_reader, count_windows)
 

@@ -160,8 +160,8 @@ def link_parents(resolved: ResolvedRun, job: WorkerJob) -> WorkerJob:
     """Returns a job that reads its own links to any run that it starts from (runs/parents.py)."""
     for setting, parent in resolved.parents.items():
         if parent.run:
-            link_parent(job.run.store, setting, parent.name)
-    return replace(job, config=use_links(job.config, job.run.path))
+            link_parent(job.run_dir.store, setting, parent.name)
+    return replace(job, config=use_links(job.config, job.run_dir.path))
 
 
 def _stays_stopped(reason: str | None, last: Attempt, attempt: Attempt) -> bool:
@@ -209,7 +209,7 @@ def _check_unchanged(run: OpenRun, attempt: Attempt, data: PreparedData) -> None
 
 def _clear_outdated_windows(job: WorkerJob, num_windows: int) -> None:
     """Deletes the window records of attempts that this one doesn't continue, which may have had other data."""
-    run = job.run
+    run = job.run_dir
     marker = run.windows / f"started-{job.attempts[0].time}"
     if not marker.is_file():
         shutil.rmtree(run.windows, ignore_errors=True)
@@ -261,7 +261,7 @@ def _make_job(
     data_config = DataConfig.model_validate(hide_secrets(config.data.model_dump(mode="json")))
     return WorkerJob(
         config=config.model_copy(update={"data": data_config}),
-        run=run.dir,
+        run_dir=run.dir,
         num_steps=data.order.num_steps,
         steps_per_epoch=data.order.steps_per_epoch,
         start_from=run.resume_point.checkpoint,

@@ -64,9 +64,9 @@ def choose_experts_folder(job: WorkerJob, host_share: float, *, rank: int, world
             "files store them separately, each rank needs that much disk space in %s while it loads.",
             format_gib(num_bytes),
             format_gib(limit_bytes),
-            job.run.path,
+            job.run_dir.path,
         )
-    return job.run.path
+    return job.run_dir.path
 
 
 def fits_in_host_memory(num_bytes: int, *, world_size: int) -> bool:

@@ -79,7 +79,7 @@ class WorkerJob:
     """Describes an attempt of a run. All workers get the same job."""
 
     config: TrainConfig
-    run: RunDir
+    run_dir: RunDir
     num_steps: int
     """The planned steps, which the learning rate schedule spans. `Run.num_steps` says where the run ends."""
     steps_per_epoch: tuple[int, ...]

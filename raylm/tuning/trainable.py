@@ -168,7 +168,7 @@ class RunningTrial:
         started = time.monotonic()
         trial = self._trial
         metric = self._job.config.checkpoint.metric
-        run_dir = self._job.run.path
+        run_dir = self._job.run_dir.path
         scored = None
         result = None
         while scored is None and result is None:
@@ -199,7 +199,7 @@ class RunningTrial:
 
     def _wait_for_checkpoint(self) -> tuple[CheckpointMeta | None, WorkerResult | None]:
         """Returns the next checkpoint if it has a score, and the result if training has ended."""
-        run = self._job.run
+        run = self._job.run_dir
         pause_at_step(run.path, self._step + 1)
         while True:
             wait([self._training], _POLL_S)
@@ -221,6 +221,6 @@ class RunningTrial:
     def stop(self) -> None:
         """Stops training at its current checkpoint, or else after its current step."""
         if not self._training.done():
-            (self._job.run.path / STOP_FILE).touch()
+            (self._job.run_dir.path / STOP_FILE).touch()
             wait([self._training])
-            (self._job.run.path / STOP_FILE).unlink(missing_ok=True)
+            (self._job.run_dir.path / STOP_FILE).unlink(missing_ok=True)

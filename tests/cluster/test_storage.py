@@ -43,7 +43,8 @@ class Killer(Callback):
             chunks = serialize(tensors, **options)
             yield from itertools.islice(chunks, 5)
             if next(steps) == 6:
-                while not (run.job.run.checkpoints / "step-00000006").glob("*.safetensors"):  # the other rank's shard
+                # Waits for the other rank's shard.
+                while not (run.job.run_dir.checkpoints / "step-00000006").glob("*.safetensors"):
                     time.sleep(0.1)
                 os.kill(os.getpid(), signal.SIGKILL)
             yield from chunks

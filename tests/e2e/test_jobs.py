@@ -55,8 +55,8 @@ from raylm.training.callbacks import Callback
 class LongStep(Callback):
     def before_step(self, run):
         if run.step == 2:
-            (run.job.run.path.parent / "in-step-3").touch()
-            while not (run.job.run.path / "stop").exists():
+            (run.job.run_dir.path.parent / "in-step-3").touch()
+            while not (run.job.run_dir.path / "stop").exists():
                 time.sleep(0.1)
             time.sleep(8)
 """

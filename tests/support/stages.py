@@ -36,4 +36,4 @@ class StopAtStepThree(Callback):
 
     def before_step(self, run: Run) -> None:
         if run.step == 2:
-            (run.job.run.path / STOP_FILE).touch()
+            (run.job.run_dir.path / STOP_FILE).touch()

@@ -73,16 +73,16 @@ def start(tiny_model_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
 
 
 def take_step(job: WorkerJob) -> None:
-    metrics = MetricsWriter(job.run.path, start_step=0)
+    metrics = MetricsWriter(job.run_dir.path, start_step=0)
     metrics.write(1, {"train/loss": 1.0})
     metrics.close()
 
 
 def save(job: WorkerJob, step: int) -> Path:
-    writer = CheckpointWriter(job.run.checkpoints, asynchronous=False, step_file=job.run.saved_step)
+    writer = CheckpointWriter(job.run_dir.checkpoints, asynchronous=False, step_file=job.run_dir.saved_step)
     meta = CheckpointMeta(step, attempts=job.attempts)
     writer.save({"weight": TensorRange(torch.zeros(1), 0, (1,))}, meta)
-    return job.run.checkpoints / f"step-{step:08d}"
+    return job.run_dir.checkpoints / f"step-{step:08d}"
 
 
 def read_files(folder: Path) -> dict[Path, bytes]:
@@ -106,18 +106,18 @@ def test_a_run_without_a_checkpoint_refuses_other_settings(
 ) -> None:
     build_tiny_model(tmp_path / "other-model", hidden_size=128)
     job = start(GRPO)
-    (job.run.path / "metrics.jsonl").write_text('{"step": 1, "train/loss": 1.0}\n')
-    before = read_files(job.run.path)
+    (job.run_dir.path / "metrics.jsonl").write_text('{"step": 1, "train/loss": 1.0}\n')
+    before = read_files(job.run_dir.path)
     with pytest.raises(CheckpointError, match=rf"run: can't be resumed: {key}.*a new output"):
         start(GRPO, RESUME, change)
-    assert read_files(job.run.path) == before
+    assert read_files(job.run_dir.path) == before
 
 
 @pytest.mark.parametrize("data", [{}, {"data.window_bytes": 2000}])
 def test_the_choice_of_auto_is_stored_and_survives_a_resume(start: Start, tmp_path: Path, data: dict[str, Any]) -> None:
     write_rows(tmp_path / "rows.jsonl", "hello", 160)
     job = start(data)
-    stored = read_attempts(job.run.path)[-1].load_config()
+    stored = read_attempts(job.run_dir.path)[-1].load_config()
     assert stored.training.global_batch_size == 2
     assert stored.training.num_epochs == pytest.approx(2.5, abs=0.3 if data else 0), "the first window is a sample"
     save(job, 1)
@@ -140,9 +140,9 @@ def test_a_resumed_run_does_not_count_its_windows_again(
     monkeypatch.setattr(WindowReader, "read_all", lambda *_, **__: pytest.fail("the other windows were read"))
     for epochs in (1, 2):
         assert start(settings, RESUME, {"training.num_epochs": epochs}).num_steps == 79 * epochs
-        rejected = (job.run.path / "rejected.jsonl").read_text().splitlines()
+        rejected = (job.run_dir.path / "rejected.jsonl").read_text().splitlines()
         assert [json.loads(line)["line"] for line in rejected] == [3, 151]
-        assert json.loads((job.run.path / "data.json").read_text())["used"] == 158
+        assert json.loads((job.run_dir.path / "data.json").read_text())["used"] == 158
 
 
 def test_a_run_that_took_no_step_may_continue_with_any_settings(start: Start) -> None:
@@ -170,7 +170,7 @@ def test_each_attempt_is_recorded_and_its_changes_are_logged(
     (tmp_path / "rewards.py").write_text("def first(completions): return []")
     with caplog.at_level("INFO", "raylm"):
         job = start(GRPO, RESUME, {"optimizer.learning_rate": 0.5, "training.max_steps": 7})
-    first, second = read_attempts(job.run.path)
+    first, second = read_attempts(job.run_dir.path)
     assert [(one.number, one.first_step, one.num_steps) for one in (first, second)] == [(0, 0, 5), (1, 3, 7)]
     assert list(second.files) == [str(tmp_path / "rows.jsonl")]
     assert [attempt.num_steps for attempt in job.attempts] == [5, 7]
@@ -190,7 +190,7 @@ def test_the_date_stays_also_before_the_first_checkpoint(start: Start) -> None:
 @pytest.mark.parametrize("result", ["export/config.json", "adapter/adapter_config.json", "saved_step.txt"])
 def test_results_are_not_replaced_because_the_checkpoints_are_deleted(start: Start, result: str, resume: str) -> None:
     save(start({"run.output": "other"}), 2)
-    run = start().run
+    run = start().run_dir
     (run.path / result).parent.mkdir(exist_ok=True)
     (run.path / result).write_text("500")
     before = read_files(run.path)
@@ -256,7 +256,7 @@ def test_a_changed_row_stops_a_resume_and_is_named_by_its_piece(
     original = file.read_text()
     job = start(settings)
     save(job, 2)
-    before = read_files(job.run.path)
+    before = read_files(job.run_dir.path)
     for number in (0, 33, 79):
         status = file.stat()
         file.write_text(original.replace(f'"hello {number}"', f'"hallo {number}"'))
@@ -266,7 +266,7 @@ def test_a_changed_row_stops_a_resume_and_is_named_by_its_piece(
         lines = re.search(r"The first change is in \S+rows\.jsonl:(\d+)-(\d+)\.", str(caught.value))
         assert lines, caught.value
         assert int(lines[1]) <= number + 1 <= int(lines[2])
-    assert read_files(job.run.path) == before
+    assert read_files(job.run_dir.path) == before
     (tmp_path / "moved").mkdir()
     (tmp_path / "moved/rows.jsonl").write_text(original)
     assert start(settings, RESUME, {"data.train": "moved/rows.jsonl", "data.cache": False}).start_from
@@ -277,7 +277,7 @@ def test_records_of_windows_are_kept_only_for_the_same_data(start: Start, tmp_pa
     write_rows(tmp_path / "rows.jsonl", "hello", count=80)
     write_rows(tmp_path / "other.jsonl", "world", count=80)
     origin = {"training.resume": str(save(start(WINDOWS, {"run.output": "other"}), 2))}
-    record = start(WINDOWS, {"data.train": "other.jsonl"}).run.windows / "000001.sha256"
+    record = start(WINDOWS, {"data.train": "other.jsonl"}).run_dir.windows / "000001.sha256"
     record.touch()  # the feeder writes it while the model loads
     start(WINDOWS, origin)
     assert not record.exists()
@@ -305,7 +305,7 @@ def test_a_changed_piece_is_named_on_another_machine(
     settings = {"run.storage_path": "s3://data/runs"}
     monkeypatch.setenv("HF_HOME", str(tmp_path / "first"))
     job = start(settings)
-    with keep_history_stored(job.run):
+    with keep_history_stored(job.run_dir):
         save(job, 2)
     monkeypatch.setenv("HF_HOME", str(tmp_path / "second"))
     write_rows(tmp_path / "rows.jsonl", "hallo")
@@ -318,8 +318,8 @@ def test_a_file_that_appears_during_the_start_is_not_read(start: Start, tiny_mod
     resolved = check_run(load_config(TrainConfig, settings))
     write_rows(tmp_path / "a.jsonl", "late")
     job = begin(resolved)
-    assert json.loads((job.run.path / "data.json").read_text())["used"] == 16
-    assert [Path(path).name for path in read_attempts(job.run.path)[0].files] == ["other.jsonl", "rows.jsonl"]
+    assert json.loads((job.run_dir.path / "data.json").read_text())["used"] == 16
+    assert [Path(path).name for path in read_attempts(job.run_dir.path)[0].files] == ["other.jsonl", "rows.jsonl"]
 
 
 @pytest.mark.integration
@@ -359,7 +359,7 @@ def test_workers_get_the_layout_but_the_runs_file_keeps_auto(
     assert job.resources == Resources(num_workers, cpus_per_worker=5, engine_gpu_share=0.5)
     assert (job.config.strategy, job.config.training.micro_batch_tokens) == ("fsdp", 96)
     assert (job.num_steps, job.steps_per_epoch, job.deadline) == (6, (3, 3), 1060.0)
-    stored = load_config(TrainConfig, job.run.path / "config.yaml")
+    stored = load_config(TrainConfig, job.run_dir.path / "config.yaml")
     assert (stored.training.strategy, stored.cluster.num_workers, stored.optimizer.learning_rate) == ("auto",) * 3
 
 
@@ -367,4 +367,4 @@ def test_a_preference_run_stores_its_reference_in_its_folder(start: Start) -> No
     Path("rows.jsonl").write_text(json.dumps({"prompt": "Pick a color", "chosen": "red", "rejected": "no"}))
     job = start({"objective.name": "dpo"})
     job.reference_caches[0].write("rows", b"values")
-    assert list(job.run.reference.iterdir())
+    assert list(job.run_dir.reference.iterdir())

@@ -66,18 +66,18 @@ class Checkpoints(Callback):
         )
         self._saved_at = time.monotonic()
         if strategy.rank == 0:  # its writer deletes unfinished uploads
-            retry(check_ownership, job.run)
+            retry(check_ownership, job.run_dir)
         # A random name that all ranks share: the sum over ranks broadcasts rank 0's number.
         token = torch.tensor(secrets.randbits(60) if strategy.rank == 0 else 0, device=strategy.device)
         self._writer = CheckpointWriter(
-            job.run.checkpoints,
+            job.run_dir.checkpoints,
             rank=strategy.rank,
             world_size=strategy.world_size,
             token=f"{int(strategy.sum_over_ranks(token)):015x}",
             keep_last=config.keep_last,
             keep_best=config.keep_best,
             store_history=self._store_history,
-            step_file=job.run.saved_step,
+            step_file=job.run_dir.saved_step,
         )
 
     def before_step(self, run: Run) -> None:

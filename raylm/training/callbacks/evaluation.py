@@ -86,7 +86,7 @@ def _is_due_at_time_limit(run: Run) -> bool:
 
 
 def _has_evaluated(run: Run) -> bool:
-    lines = [line for line in read_metrics(run.job.run.path) if line["step"] == run.step]
+    lines = [line for line in read_metrics(run.job.run_dir.path) if line["step"] == run.step]
     return any(name.startswith("eval/") for line in lines for name in line)
 
 

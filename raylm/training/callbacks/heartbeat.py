@@ -55,10 +55,12 @@ class Heartbeat(Callback):
         self._has_stepped = False
         self._activity = "is starting"
         self._last_heartbeat_s = time.monotonic()
-        run.job.run.ranks.mkdir(parents=True, exist_ok=True)
-        group = run.strategy.broadcast(read_newest_group(run.job.run.ranks) + 1)
-        write_atomically(run.job.run.ranks / GROUP_FILE, str(group))  # by all ranks, because nodes may share no folder
-        run.job.run.stuck.unlink(missing_ok=True)  # the previous group's hang mustn't explain this group's end
+        run.job.run_dir.ranks.mkdir(parents=True, exist_ok=True)
+        group = run.strategy.broadcast(read_newest_group(run.job.run_dir.ranks) + 1)
+        write_atomically(
+            run.job.run_dir.ranks / GROUP_FILE, str(group)
+        )  # by all ranks, because nodes may share no folder
+        run.job.run_dir.stuck.unlink(missing_ok=True)  # the previous group's hang mustn't explain this group's end
         self._group = group
         self._write_status(run)
         run.heartbeat = self._record_heartbeat
@@ -69,7 +71,7 @@ class Heartbeat(Callback):
     def after_step(self, run: Run, result: StepResult) -> None:
         """Records the first step, from which on a crash is worth a restart (launch/failures.py)."""
         if not self._has_stepped:
-            run.job.run.stepped.touch()
+            run.job.run_dir.stepped.touch()
             self._has_stepped = True
 
     def close(self, run: Run) -> None:
@@ -85,12 +87,12 @@ class Heartbeat(Callback):
     def _watch(self, run: Run) -> None:
         timeout_s = run.config.cluster.stuck_timeout_s
         while not self._stop.wait(min(5.0, timeout_s / 5)):
-            if read_newest_group(run.job.run.ranks) > self._group:
+            if read_newest_group(run.job.run_dir.ranks) > self._group:
                 self.end_process(run, "")
                 return
             self._write_status(run)
             if time.monotonic() - self._last_heartbeat_s > timeout_s:
-                statuses = read_statuses(run.job.run.ranks, run.strategy.world_size)
+                statuses = read_statuses(run.job.run_dir.ranks, run.strategy.world_size)
                 self.end_process(run, describe_stuck_ranks(statuses, timeout_s))
                 return
 
@@ -103,14 +105,14 @@ class Heartbeat(Callback):
         logger.error("%s", problem or "newer workers have taken over this run; exiting")
         with contextlib.suppress(OSError):
             if problem:
-                run.job.run.stuck.write_text(problem)
+                run.job.run_dir.stuck.write_text(problem)
         os._exit(EXIT_CODE)
 
     def _write_status(self, run: Run) -> None:
         rank = run.strategy.rank
         status = RankStatus(rank, self._progress, self._activity, time.time(), socket.gethostname(), os.getpid())
         with contextlib.suppress(OSError):  # a full disk is reported when a checkpoint is written
-            write_atomically(run.job.run.ranks / f"{rank:05d}.json", json.dumps(asdict(status)))
+            write_atomically(run.job.run_dir.ranks / f"{rank:05d}.json", json.dumps(asdict(status)))
 
 
 def read_newest_group(folder: Path) -> int:

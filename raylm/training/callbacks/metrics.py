@@ -17,8 +17,8 @@ class Metrics(Callback):
         """Opens the files on rank 0, and measures the peak FLOPS of the devices for the MFU."""
         strategy = run.strategy
         if strategy.rank == 0:
-            run.metrics_file = MetricsWriter(run.job.run.path, start_step=run.step)
-            run.events_file = EventsWriter(run.job.run.path)
+            run.metrics_file = MetricsWriter(run.job.run_dir.path, start_step=run.step)
+            run.events_file = EventsWriter(run.job.run_dir.path)
         peak = torch.tensor(measure_peak_flops(run.precision, strategy.device), device=strategy.device)
         self._peak_flops = float(strategy.sum_over_ranks(peak))
         self._epoch_starts = np.cumsum([0, *run.job.steps_per_epoch])

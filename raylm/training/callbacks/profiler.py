@@ -38,7 +38,7 @@ class Profiler(Callback):
         self._profile = None
         try:
             profile.stop()
-            target = run.job.run.store / TRACES_FOLDER / self._name
+            target = run.job.run_dir.store / TRACES_FOLDER / self._name
             if isinstance(target, Path):
                 target.parent.mkdir(exist_ok=True)
             with tempfile.NamedTemporaryFile(suffix=".json.gz") as trace:  # PyTorch can't write to object storage

@@ -28,7 +28,7 @@ class Reports(Callback):
 
     def start(self, run: Run) -> None:
         """Excludes the checkpoint that the workers start from, which is not new."""
-        self._saved_step = run.job.run.read_saved_step()
+        self._saved_step = run.job.run_dir.read_saved_step()
 
     def after_step(self, run: Run, result: StepResult) -> None:
         """Collects the step's metrics, and reports if a report is due."""
@@ -44,13 +44,13 @@ class Reports(Callback):
         if run.strategy.rank:
             self._report({}, None)
             return
-        step = run.job.run.read_saved_step()
+        step = run.job.run_dir.read_saved_step()
         if step is None or step == self._saved_step:
             self._report(_select_numbers({**self._metrics, "step": run.step}), None)
             return
         self._saved_step = step
-        metrics = read_step_metrics(run.job.run.path, step)
-        self._report({**metrics, "step": step}, run.job.run.checkpoints / format_checkpoint_name(step))
+        metrics = read_step_metrics(run.job.run_dir.path, step)
+        self._report({**metrics, "step": step}, run.job.run_dir.checkpoints / format_checkpoint_name(step))
 
 
 def _select_numbers(metrics: Mapping[str, object]) -> dict[str, float]:

@@ -75,7 +75,7 @@ class RolloutEvaluation(Callback):
         folder = None
         if run.strategy.rank == 0:
             num_bytes = run.strategy.module.num_trainable * dtype.itemsize
-            parent = choose_weights_folder(run.job.run.rollouts, num_bytes * (self._num_kept + 1))
+            parent = choose_weights_folder(run.job.run_dir.rollouts, num_bytes * (self._num_kept + 1))
             folder = self._folders.enter_context(work_folder(parent))
         folder = run.strategy.broadcast(folder)
         assert folder is not None
@@ -177,7 +177,7 @@ class Rollouts(RolloutEvaluation):
         """
         super().start(run)
         if run.strategy.rank == 0:
-            set_rollouts_aside(run.job.run.rollouts, run.step)
+            set_rollouts_aside(run.job.run_dir.rollouts, run.step)
 
     def before_step(self, run: Run) -> None:
         """Waits for the generation batch of the step, starts later ones, and sets `run.micro_batches`."""
@@ -193,7 +193,7 @@ class Rollouts(RolloutEvaluation):
             self._generation_index = index
         rows = self._select_rows(run.step)
         if run.strategy.rank == 0:
-            save_rollouts(run.job.run.rollouts, run.step, rows)
+            save_rollouts(run.job.run_dir.rollouts, run.step, rows)
         run.micro_batches = build_step_batches(
             rows, run.step, run.config, get_packing_options(run), rank=run.strategy.rank
         )

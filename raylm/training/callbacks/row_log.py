@@ -16,7 +16,7 @@ class RowLog(Callback):
 
     def start(self, run: Run) -> None:
         """Opens this rank's file."""
-        folder = run.job.run.rows / run.strategy.broadcast(f"{time.time_ns()}-{run.step}-{run.job.attempt_number}")
+        folder = run.job.run_dir.rows / run.strategy.broadcast(f"{time.time_ns()}-{run.step}-{run.job.attempt_number}")
         folder.mkdir(parents=True, exist_ok=True)
         self._file: IO[bytes] = (folder / f"{run.strategy.rank:05d}").open("ab", buffering=0)
         run.record_losses = self._record

@@ -28,7 +28,7 @@ class EarlyStopping(Callback):
     def start(self, run: Run) -> None:
         """Loads a resumed run's earlier evaluations, if they measured the same thing."""
         first_step = max(1, find_first_comparable_step(run.job.attempts))
-        for line in read_metrics(run.job.run.path):
+        for line in read_metrics(run.job.run_dir.path):
             score = run.config.checkpoint.compute_score(line)
             if score is not None and first_step <= line["step"] <= run.step:
                 self.record(score)
@@ -82,7 +82,7 @@ class StopRequests(Callback):
         """Checks for the time limit, stop requests and node preemption."""
         if run.strategy.rank:
             return
-        reason = find_stop_reason(run.job.run.path, run.job.deadline)
+        reason = find_stop_reason(run.job.run_dir.path, run.job.deadline)
         if reason == REQUESTED and run.job.is_trial:
             run.needs_backup = True
             reason = None  # `save` stops it, after any evaluation for this step's report
@@ -101,11 +101,11 @@ class StopRequests(Callback):
         if not run.job.is_trial or run.is_over:
             return
         _wait_while_paused(run)
-        if run.strategy.broadcast((run.job.run.path / STOP_FILE).exists()):
+        if run.strategy.broadcast((run.job.run_dir.path / STOP_FILE).exists()):
             run.stopped = REQUESTED
 
 
 def _wait_while_paused(run: Run) -> None:
-    while run.strategy.rank == 0 and is_paused(run.job.run.path, run.step):
+    while run.strategy.rank == 0 and is_paused(run.job.run_dir.path, run.step):
         run.heartbeat(f"is paused at step {run.step}")
         time.sleep(_PAUSE_POLL_S)

@@ -56,7 +56,7 @@ def feed_workers(job: WorkerJob, data: PreparedData) -> Iterator[WorkerData]:
     """Yields the workers' data. If it has more than one window, a feeder streams the others until the block ends."""
     with ExitStack() as stack:
         if not data.is_fully_read:  # even after an error, whose message may point to the rejected rows
-            stack.callback(lambda: data.write_summary(job.run, collect_reports(job.run, data.report)))
+            stack.callback(lambda: data.write_summary(job.run_dir, collect_reports(job.run_dir, data.report)))
         fetch_window = stack.enter_context(run_feeder(job, data)) if data.needs_feeder else None
         yield WorkerData(data.table, data.order, fetch_window, data.evaluation, data.prompts)
 
@@ -71,7 +71,7 @@ class FeederJob:
     """
 
     config: TrainConfig
-    run: RunDir
+    run_dir: RunDir
     dataset: WindowedDataset
     held_out: HeldOutRows | None
     first_report: DataReport | None
@@ -90,18 +90,18 @@ class WindowChecker:
     def __init__(self, job: FeederJob) -> None:
         self._job = job
         self._reader = open_reader(job.config, job.dataset, is_background=True)
-        self._reports = _read_reports(job.run.windows)
+        self._reports = _read_reports(job.run_dir.windows)
         self._reported_parts = set(job.first_report.omitted if job.first_report else ())
         first_sources = job.first_report.sources if job.first_report else ()
         self._reported_drops = {source.path for source in first_sources if source.drops_many_tokens}
-        job.run.windows.mkdir(exist_ok=True)
+        job.run_dir.windows.mkdir(exist_ok=True)
 
     def prepare(self, number: int) -> TokenTable:
         """Returns a window. Raises DataError if a file or an image has changed, and for rows that stop the run."""
         job = self._job
         table, report = select_training_rows(job.config, *self._reader.read(number), job.held_out)
         origin = f"window {number + 1:,} of {len(job.dataset.windows):,} {self._reader.origin}"
-        EventsWriter(job.run.path).write_message(info=format_labeled([("tokens", origin)]))  # the driver prints it
+        EventsWriter(job.run_dir.path).write_message(info=format_labeled([("tokens", origin)]))  # the driver prints it
         if job.first_report:
             self._warn(number, report)
             self._save_report(number, report)
@@ -133,7 +133,7 @@ class WindowChecker:
             )
 
     def _save_report(self, number: int, report: DataReport) -> None:
-        folder = self._job.run.windows
+        folder = self._job.run_dir.windows
         rejected = folder / f"{number:06d}-{REJECTED_FILE}"
         rejected.unlink(missing_ok=True)
         report.write_rejected(rejected)
@@ -143,11 +143,11 @@ class WindowChecker:
     def _check_unchanged(self, number: int, digest: str) -> None:
         """Raises DataError if a window had other tokens when the run first used or counted it. Its text is the same,
         but its images may not be."""
-        file = self._job.run.windows / f"{number:06d}.sha256"
+        file = self._job.run_dir.windows / f"{number:06d}.sha256"
         earlier = [*self._job.digests[number : number + 1], *([file.read_text()] if file.is_file() else [])]
         if any(other != digest for other in earlier):
             problem = "produced different tokens this time, possibly because an image has changed or cannot be read."
-            records = f"{file} and {self._job.run.path / COUNTS_FILE}" if self._job.digests else file
+            records = f"{file} and {self._job.run_dir.path / COUNTS_FILE}" if self._job.digests else file
             remedy = f"Restore the files. To accept them, delete {records}; the run may then repeat or skip rows."
             raise DataError(f"data.train, window {number + 1}", problem, remedy)
         if not file.is_file():
@@ -162,7 +162,7 @@ class WindowChecker:
             DataError: A dataset has too many rejected rows.
         """
         job = self._job
-        remedy = f"See {job.run.path / REJECTED_FILE}. To skip these rows, raise data.max_bad_ratio."
+        remedy = f"See {job.run_dir.path / REJECTED_FILE}. To skip these rows, raise data.max_bad_ratio."
         is_partial = number + 1 < len(job.dataset.windows)
         tolerance = _SAMPLING_TOLERANCE if is_partial and job.config.data.shuffle else 0
         total.check_bad_ratio(
@@ -209,7 +209,7 @@ class Feeder:
 
         if self._checker is None:
             job = ray.get(job_reference)
-            log_actor_to_events(job.run.path, "feeder")
+            log_actor_to_events(job.run_dir.path, "feeder")
             self._checker = WindowChecker(job)
         return ray.put(self._checker.prepare(number))
 
@@ -223,7 +223,7 @@ def run_feeder(job: WorkerJob, data: PreparedData) -> Iterator[FetchWindow]:
     import ray
 
     require_ray()
-    references = [ray.put(FeederJob.from_data(job.config, job.run, data))]
+    references = [ray.put(FeederJob.from_data(job.config, job.run_dir, data))]
     node = ray.get_runtime_context().get_node_id()
     feeder = start_actor(node, Feeder, max_concurrency=_MAX_CALLS, max_restarts=-1, max_task_retries=_MAX_RETRIES)
     try:

@@ -21,7 +21,7 @@ from raylm.runs.run_dir import RunDir
 from raylm.runs.worker_log import log_to_events
 from raylm.storage.remote_path import AnyPath, retry
 from raylm.training.job import WorkerJob, WorkerResult
-from raylm.training.launch.failures import describe_loss, explain_in_phase, record_failure
+from raylm.training.launch.failures import describe_lost_worker, explain_in_phase, record_failure
 from raylm.training.launch.file_sync import send_small_files, start_receiver
 from raylm.training.launch.nodes import count_cpus, wait_for_results
 from raylm.utils.cores import read_requested_threads
@@ -45,11 +45,11 @@ def export_trained_model(job: WorkerJob, result: WorkerResult) -> "ExportResult 
         return None
     from raylm.exporting.checkpoint import select_checkpoint  # imports PyTorch
 
-    EventsWriter(job.run.path).write(Phase.EXPORTING)
-    with record_failure(job.run):
-        checkpoint = retry(select_checkpoint, job.config, job.run) or job.start_from
+    EventsWriter(job.run_dir.path).write(Phase.EXPORTING)
+    with record_failure(job.run_dir):
+        checkpoint = retry(select_checkpoint, job.config, job.run_dir) or job.start_from
         assert checkpoint is not None, "a run ends with a checkpoint"
-        return run_export(job.config, job.run, checkpoint, node_id=result.node_id)
+        return run_export(job.config, job.run_dir, checkpoint, node_id=result.node_id)
 
 
 def run_export(config: TrainConfig, run: RunDir, checkpoint: AnyPath, *, node_id: str | None = None) -> "ExportResult":
@@ -110,11 +110,11 @@ def _export_on_cluster(config: TrainConfig, run: RunDir, checkpoint: AnyPath, no
         except (exceptions.WorkerCrashedError, exceptions.NodeDiedError, exceptions.TaskUnschedulableError) as error:
             lost.append(node)
             if len(lost) > config.cluster.max_failures:
-                problem = f"was lost more often than cluster.max_failures allows: {describe_loss(error)}."
+                problem = f"was lost more often than cluster.max_failures allows: {describe_lost_worker(error)}."
                 remedy = f"The checkpoint is complete: run `raylm export` on {run.store}."
                 raise ClusterError("the export", problem, remedy) from None
             EventsWriter(run.path).write_message(
-                warning=f"The export was lost and is restarting: {describe_loss(error)}"
+                warning=f"The export was lost and is restarting: {describe_lost_worker(error)}"
             )
         except exceptions.OutOfMemoryError as error:
             raise explain_in_phase(error, phase=Phase.EXPORTING, where="the export") from None

@@ -61,7 +61,7 @@ def explain_error(error: Exception, job: WorkerJob, *, where: str) -> Exception:
     Args:
         where: The process that raised it, such as `rank 1 on node-2`.
     """
-    events = read_events(job.run.path)
+    events = read_events(job.run_dir.path)
     phases = [Phase(event["phase"]) for event in events if event["phase"] in list(Phase)]  # callbacks can add their own
     phase = phases[-1] if phases else Phase.STARTING
     return explain_in_phase(error, phase=phase, where=where)
@@ -127,10 +127,10 @@ def describe_lost_workers(errors: Sequence[Exception], run: RunDir) -> str:
     """Explains why a run lost its workers, given their errors. The survivors only report a closed connection."""
     if run.stuck.is_file():
         return run.stuck.read_text().rstrip(".")
-    return describe_loss(next(filter(is_worker_lost, errors), errors[0]))
+    return describe_lost_worker(next(filter(is_worker_lost, errors), errors[0]))
 
 
-def describe_loss(error: Exception) -> str:
+def describe_lost_worker(error: Exception) -> str:
     """Turns Ray's error into a one-line explanation of why a process was lost, without a final period."""
     text = str(error)
     if re.search(r"low on memory|out.of.memory", text, re.I):

@@ -45,11 +45,11 @@ def train_in_process(job: WorkerJob, data: WorkerData) -> WorkerResult:
     host_share = job.resources.compute_host_share(read_node_resources()) if job.resources.shares_nodes else 1.0
     torch.set_num_threads(job.resources.threads or count_cores())
     with (
-        record_failure(job.run),
+        record_failure(job.run_dir),
         explain_worker_errors(job, rank=0),
-        log_to_events(job.run.path, rank=0, is_driver=True),
+        log_to_events(job.run_dir.path, rank=0, is_driver=True),
     ):
-        store_history = partial(upload_history, job.run)
+        store_history = partial(upload_history, job.run_dir)
         result = train_worker(
             job,
             data,

@@ -82,11 +82,11 @@ def train_func(train_loop_config: dict[str, Any]) -> WorkerResult:
     node_id = ray.get_runtime_context().get_node_id()
     group = ray.util.get_current_placement_group() if rank == 0 and uses_local_ray() else None
     if group:
-        job.run.placement_group.write_text(group.id.hex())  # for `free_placement_group`
+        job.run_dir.placement_group.write_text(group.id.hex())  # for `free_placement_group`
     with (
         explain_worker_errors(job, rank=rank),
         _share_files(job, train_loop_config["driver"]) as store_history,
-        log_to_events(job.run.path, rank=rank, is_driver=False),
+        log_to_events(job.run_dir.path, rank=rank, is_driver=False),
     ):
         import_model_code(job.config, owns_process=True)
         from raylm.training.worker.first_collective import run_first_collective
@@ -119,7 +119,7 @@ def configure_trainer(job: WorkerJob, data: "WorkerData") -> dict[str, Any]:
 
     cluster = job.config.cluster
     placement = cluster.placement
-    driver = start_receiver(job.run) if job.run.uri else None
+    driver = start_receiver(job.run_dir) if job.run_dir.uri else None
     return {
         "train_loop_config": {"job": job, "data": ray.put(data), "driver": driver},
         "scaling_config": train.ScalingConfig(
@@ -133,8 +133,8 @@ def configure_trainer(job: WorkerJob, data: "WorkerData") -> dict[str, Any]:
         ),
         "torch_config": _configure_process_group(job.config, job.resources),
         "run_config": train.RunConfig(
-            name=_name_attempt(job.run),
-            storage_path=str(job.run.ray),
+            name=_name_attempt(job.run_dir),
+            storage_path=str(job.run_dir.ray),
             worker_runtime_env={"env_vars": WORKER_ENVIRONMENT},
             failure_config=train.FailureConfig(max_failures=cluster.max_failures),
             callbacks=[_stop_on_non_retryable_errors(job), make_controller_callback(_StartTimeout(job).update)],
@@ -154,7 +154,7 @@ def supervise(trainer: "TorchTrainer", job: WorkerJob) -> Iterator[None]:
         skip_placement_group_cleaner(trainer)  # `free_placement_group` replaces it
     if job.config.cluster.is_elastic:
         limit_elastic_workers(trainer, partial(limit_workers, job.config.cluster.placement, job.resources))
-    with record_failure(job.run), set_default_variables(_CONTROLLER_ENVIRONMENT):
+    with record_failure(job.run_dir), set_default_variables(_CONTROLLER_ENVIRONMENT):
         try:
             yield
         except (TrainingFailedError, RayError) as error:
@@ -171,8 +171,8 @@ def collect_result(job: WorkerJob, fitted: "Result") -> WorkerResult:
     result: WorkerResult | None = fitted.return_value
     if result is None:
         problem = "Ray Train stopped the workers before they finished."
-        raise TrainingError(str(job.run.store), problem, "Continue with training.resume=auto.")
-    wait_for_results(job.run, partial(retry, _find_missing_result, job, result))
+        raise TrainingError(str(job.run_dir.store), problem, "Continue with training.resume=auto.")
+    wait_for_results(job.run_dir, partial(retry, _find_missing_result, job, result))
     return result
 
 
@@ -184,12 +184,12 @@ def _name_attempt(run: RunDir) -> str:
 
 def _find_missing_result(job: WorkerJob, result: WorkerResult) -> str | None:
     """Returns the first result that this machine does not see, or None."""
-    newest = find_newest_checkpoint(job.run.checkpoints) or job.start_from
+    newest = find_newest_checkpoint(job.run_dir.checkpoints) or job.start_from
     if newest is None or read_meta(newest).step < result.steps:
         return f"the checkpoint for step {result.steps}"
     first_step = job.attempts[-1].first_step if job.attempts else 0
     has_new_steps = result.steps > first_step
-    if has_new_steps and not result.stopped and read_latest_metrics(job.run.path).get("step", 0) < result.steps:
+    if has_new_steps and not result.stopped and read_latest_metrics(job.run_dir.path).get("step", 0) < result.steps:
         return f"the last line of {METRICS_FILE}"
     return None
 
@@ -202,11 +202,11 @@ def _stop_on_non_retryable_errors(job: WorkerJob) -> "UserCallback":
         def after_exception(self, run_context: object, worker_exceptions: dict[int, Exception]) -> None:
             """Ray Train does not restart workers after an error that a callback raises (ControllerError)."""
             errors = [explain_error(error, job, where=f"rank {rank}") for rank, error in worker_exceptions.items()]
-            error = find_non_retryable_error(errors) or find_first_step_crash(worker_exceptions, job.run)
+            error = find_non_retryable_error(errors) or find_first_step_crash(worker_exceptions, job.run_dir)
             if error is not None:
                 raise error
-            warning = f"The workers were lost and are restarting: {describe_lost_workers(errors, job.run)}"
-            EventsWriter(job.run.path).write(Phase.RESTARTING_WORKERS, warning=warning)
+            warning = f"The workers were lost and are restarting: {describe_lost_workers(errors, job.run_dir)}"
+            EventsWriter(job.run_dir.path).write(Phase.RESTARTING_WORKERS, warning=warning)
 
     return StopOnNonRetryableErrors()
 
@@ -224,7 +224,7 @@ class _StartTimeout:
         if cluster.placement.selects_nodes:
             self._needed += f" on nodes with {cluster.placement.describe()}"
         self._timeout_s = cluster.start_timeout_s
-        self._run_dir = job.run.path
+        self._run_dir = job.run_dir.path
         self._is_reported = False
         self.waiting_since: float | None = None
 
@@ -320,21 +320,21 @@ def _share_files(job: WorkerJob, driver: "ActorHandle | None") -> AbstractContex
     """
     import ray.train
 
-    if job.run.attempt_marker.is_file():
-        return contextlib.nullcontext(partial(upload_history, job.run))
+    if job.run_dir.attempt_marker.is_file():
+        return contextlib.nullcontext(partial(upload_history, job.run_dir))
     if driver is None:
-        raise make_unshared_error(job.run, [socket.gethostname()])
-    create_working_copy(job.run)
+        raise make_unshared_error(job.run_dir, [socket.gethostname()])
+    create_working_copy(job.run_dir)
     if ray.train.get_context().get_local_rank() > 0:
         return contextlib.nullcontext(lambda: None)
-    return send_small_files(job.run, driver)
+    return send_small_files(job.run_dir, driver)
 
 
 def _agree_on_start(job: WorkerJob, *, rank: int) -> AnyPath | None:
     """Returns the checkpoint to start from. Rank 0 chooses, because cached listings can differ between nodes."""
     from ray.train.collective import broadcast_from_rank_zero
 
-    newest = retry(find_newest_checkpoint, job.run.checkpoints) if rank == 0 else None
+    newest = retry(find_newest_checkpoint, job.run_dir.checkpoints) if rank == 0 else None
     return broadcast_from_rank_zero(newest) or job.start_from
 
 
@@ -350,7 +350,7 @@ def _find_cause(error: Exception, job: WorkerJob) -> Exception:
         return next(iter(failures.values()))
     return TrainingError(
         "training",
-        f"workers were lost more often than cluster.max_failures allows: {describe_lost_workers(lost, job.run)}.",
+        f"workers were lost more often than cluster.max_failures allows: {describe_lost_workers(lost, job.run_dir)}.",
         "Fix the cause, then continue with training.resume=auto.",
     )
 

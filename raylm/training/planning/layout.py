@@ -139,7 +139,7 @@ def advise_when_out_of_memory(
             error.replace_remedy(f"To need less, start a new run with {overrides}.")
         elif settings:
             error.replace_remedy(f"To need less, continue with {overrides} training.resume=auto.")
-        with record_failure(job.run):
+        with record_failure(job.run_dir):
             raise
 
 

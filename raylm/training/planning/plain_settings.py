@@ -39,7 +39,7 @@ def advise_before_first_step(run: OpenRun, job: WorkerJob, workload: Workload, m
     try:
         yield
     except Exception as cause:
-        if job.run.stepped.is_file() or not is_crash(cause):
+        if job.run_dir.stepped.is_file() or not is_crash(cause):
             raise
         error = cause if isinstance(cause, RaylmError) else _report_exception(cause)
         resumes = run.resume_point.earlier is not None
@@ -58,7 +58,7 @@ def advise_before_first_step(run: OpenRun, job: WorkerJob, workload: Workload, m
         else:
             remedies.append(_NOTHING_PLAINER)
         error.replace_remedy(" ".join(filter(None, remedies)))
-        with record_failure(job.run):
+        with record_failure(job.run_dir):
             if error is cause:
                 raise
             raise error from cause

@@ -77,10 +77,10 @@ class WorkerData:
             job.config,
             use_gpu=job.resources.use_gpu,
             gpu_fraction=job.resources.engine_gpu_share,
-            run_dir=job.run.path,
+            run_dir=job.run_dir.path,
             worker_gpus=worker_gpus,
         )
-        return RolloutCollector(job.config, job.run.path, self.open_steps(run), engines, self.prompts)
+        return RolloutCollector(job.config, job.run_dir.path, self.open_steps(run), engines, self.prompts)
 
     def find_window_start(self, run: Run) -> tuple[int, ...]:
         """Returns where a run that resumes after the current step must start reading."""

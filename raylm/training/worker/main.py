@@ -81,13 +81,13 @@ def train_worker(
         store_history: Returns once this node's metrics and other small files are in the run's storage.
     """
     config = job.config
-    events = EventsWriter(job.run.path) if rank == 0 else None
-    write_host(job.run.path)
+    events = EventsWriter(job.run_dir.path) if rank == 0 else None
+    write_host(job.run_dir.path)
     if device.type == "cuda":
         avoid_fragmentation()
     if events:
         events.write(Phase.LOADING_MODEL)
-        job.run.stopped.unlink(missing_ok=True)  # left by lost workers, or by an earlier attempt on this node
+        job.run_dir.stopped.unlink(missing_ok=True)  # left by lost workers, or by an earlier attempt on this node
     precision = choose_training_precision(config, on_gpu=device.type == "cuda", has_bf16=has_native_bf16(device))
     start_step = job.read_start_step()
     log_overview(job, device, precision, launcher, rank=rank, world_size=world_size)
@@ -137,7 +137,7 @@ def train_worker(
     # `Callback.close` can't send the last report: it also runs after an error, when a rank may be missing.
     reports.send(run)
     if events and run.stopped:
-        write_atomically(job.run.stopped, run.stopped)
+        write_atomically(job.run_dir.stopped, run.stopped)
     return WorkerResult(run.step, run.stopped)
 
 

@@ -39,7 +39,7 @@ def log_overview(
         ("method", f"{_describe_method(config)}, objective {config.objective.name}"),
         ("workers", f"{workers}, {precision}, strategy {_describe_strategy(config)}"),
         ("runs in", _describe_launch(launcher, places)),
-        ("output", format_path(str(job.run.store))),
+        ("output", format_path(str(job.run_dir.store))),
     ]
     for row in rows:
         logger.info("%s", format_labeled([row]))

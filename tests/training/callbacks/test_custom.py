@@ -65,7 +65,7 @@ class StopOnLastRank(Callback):
         self.calls.append("save")
 
     def close(self, run: Any) -> None:
-        (run.job.run.path / f"calls-{run.strategy.rank}").write_text("\n".join(self.calls))
+        (run.job.run_dir.path / f"calls-{run.strategy.rank}").write_text("\n".join(self.calls))
 
 
 def test_all_ranks_stop_if_one_asks(pool: Ranks, tiny_model_dir: Path, tmp_path: Path, example: str) -> None:

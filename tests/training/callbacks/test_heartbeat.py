@@ -39,7 +39,7 @@ def test_a_process_that_does_not_run_is_named_however_far_it_is() -> None:
 def run_of(folder: Path, rank: int, world_size: int, timeout_s: float) -> Any:
     """Returns the attributes of a run that Heartbeat uses."""
     return SimpleNamespace(
-        job=SimpleNamespace(run=RunDir(folder)),
+        job=SimpleNamespace(run_dir=RunDir(folder)),
         config=SimpleNamespace(cluster=SimpleNamespace(stuck_timeout_s=timeout_s)),
         strategy=SimpleNamespace(rank=rank, world_size=world_size, broadcast=lambda value: value),
     )
@@ -68,7 +68,7 @@ def test_a_rank_that_moves_is_left_alone_and_one_that_does_not_gives_up(tmp_path
     assert "rank 0" in found[0]
     assert "it takes step 9" in found[0]
     assert "rank 1 never reported its status" in found[0]
-    status = read_statuses(run.job.run.ranks, 1)[0]
+    status = read_statuses(run.job.run_dir.ranks, 1)[0]
     assert status is not None
     assert (status.pid, status.progress) == (os.getpid(), 17)
 
@@ -140,8 +140,8 @@ def test_a_frozen_process_is_found_by_the_one_that_waits_for_it(tmp_path: Path) 
 
 def test_restarted_workers_forget_the_last_hang(tmp_path: Path) -> None:
     run = run_of(tmp_path, 0, 1, 600)
-    run.job.run.stuck.write_text("rank 1 is stuck")
+    run.job.run_dir.stuck.write_text("rank 1 is stuck")
     heartbeat = Heartbeat()
     heartbeat.start(run)
     heartbeat.close(run)
-    assert not run.job.run.stuck.exists()
+    assert not run.job.run_dir.stuck.exists()

@@ -90,22 +90,22 @@ def test_the_task_prefers_the_node_of_rank_0_and_avoids_the_head(
 
 def test_the_progress_rises_to_the_end(job: WorkerJob) -> None:
     export_trained_model(job, WorkerResult(2, None))
-    lines = JsonlTail(job.run.path / "events.jsonl", from_start=True).read()
+    lines = JsonlTail(job.run_dir.path / "events.jsonl", from_start=True).read()
     percents = [line[EXPORT_PERCENT] for line in lines if EXPORT_PERCENT in line]
     assert percents == sorted(percents)
     assert percents[0] < 20
     assert percents.index(100) == len(percents) - 1 > 10
-    assert not any(EXPORT_PERCENT in event for event in read_events(job.run.path))
+    assert not any(EXPORT_PERCENT in event for event in read_events(job.run_dir.path))
 
 
 def test_damaged_weights_are_never_exported(job: WorkerJob) -> None:
-    (file,) = find_checkpoint(job.run.checkpoints, 1).glob("*.safetensors")
+    (file,) = find_checkpoint(job.run_dir.checkpoints, 1).glob("*.safetensors")
     content = bytearray(file.read_bytes())
     content[content.index(load_file(file)["model/model.norm.weight@0"].numpy().tobytes())] ^= 1
     file.write_bytes(content)
     with pytest.raises(CheckpointError, match="checksum doesn't match"):
         export_trained_model(job, WorkerResult(2, None))
-    assert not job.run.export.exists()
+    assert not job.run_dir.export.exists()
 
 
 def test_a_failed_export_is_explained_and_resuming_repeats_it(job: WorkerJob, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -113,10 +113,10 @@ def test_a_failed_export_is_explained_and_resuming_repeats_it(job: WorkerJob, mo
         patch.setattr("raylm.exporting.checkpoint.export_and_read_back", lambda *_, **__: torch.empty(10**15))
         with pytest.raises(TrainingError, match=r"out of host memory while exporting.*run `raylm export`") as caught:
             export_trained_model(job, WorkerResult(2, None))
-    assert job.run.failure.read_text() == str(caught.value)
-    last = find_checkpoint(job.run.checkpoints, 2)
+    assert job.run_dir.failure.read_text() == str(caught.value)
+    last = find_checkpoint(job.run_dir.checkpoints, 2)
     run_in_process(job.config, ROWS, start_from=last, start=2, evaluation=lambda: [ROWS.batch(range(8))])
-    assert_has_weights(job.run.export, find_checkpoint(job.run.checkpoints, 1))
+    assert_has_weights(job.run_dir.export, find_checkpoint(job.run_dir.checkpoints, 1))
 
 
 def find_processes(title: str) -> list[psutil.Process]:
@@ -158,7 +158,7 @@ def test_a_task_exports_after_the_workers_have_released_their_resources(
 @pytest.mark.slow
 @pytest.mark.usefixtures("ray_cluster")
 def test_a_lost_task_is_repeated_and_raises_its_own_error(job: WorkerJob, monkeypatch: pytest.MonkeyPatch) -> None:
-    checkpoint = find_checkpoint(job.run.checkpoints, 1)
+    checkpoint = find_checkpoint(job.run_dir.checkpoints, 1)
     damage_digest(checkpoint)
     monkeypatch.setattr(export_task, "is_on_cluster", lambda: True)
 
@@ -167,9 +167,9 @@ def test_a_lost_task_is_repeated_and_raises_its_own_error(job: WorkerJob, monkey
 
     threading.Thread(target=kill_task, daemon=True).start()
     with pytest.raises(CheckpointError, match="checksum doesn't match") as caught:
-        run_export(job.config, job.run, checkpoint)
+        run_export(job.config, job.run_dir, checkpoint)
     assert type(caught.value) is CheckpointError
-    assert "The export was lost and is restarting" in read_events(job.run.path)[-1]["warning"]
+    assert "The export was lost and is restarting" in read_events(job.run_dir.path)[-1]["warning"]
 
 
 def make_lora_job(tmp_path: Path) -> WorkerJob:
@@ -187,7 +187,7 @@ def test_a_base_that_was_replaced_during_training_is_not_merged(tmp_path: Path) 
     save_file({name: 2 * weight for name, weight in load_file(weights).items()}, weights)
     with pytest.raises(CheckpointError, match=r"the content of model\.path has changed"):
         export_trained_model(job, WorkerResult(1, None))
-    assert not job.run.export.exists()
+    assert not job.run_dir.export.exists()
 
 
 def test_ctrl_c_during_the_adapter_skips_the_merged_model(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -195,4 +195,4 @@ def test_ctrl_c_during_the_adapter_skips_the_merged_model(tmp_path: Path, monkey
     monkeypatch.setattr("raylm.exporting.checkpoint.export_adapter", lambda *_: signal.raise_signal(signal.SIGINT))
     with pytest.raises(KeyboardInterrupt):
         export_trained_model(job, WorkerResult(1, None))
-    assert not job.run.export.exists()
+    assert not job.run_dir.export.exists()

@@ -14,7 +14,7 @@ from raylm.runs.metrics import EventsWriter
 from raylm.runs.run_dir import RunDir
 from raylm.training.job import WorkerJob
 from raylm.training.launch.failures import (
-    describe_loss,
+    describe_lost_worker,
     describe_lost_workers,
     explain_error,
     find_first_step_crash,
@@ -69,8 +69,8 @@ def test_errors_that_the_user_can_fix(job: WorkerJob) -> None:
     assert "a worker: No module named 'raylm.training'. Install" in str(
         explain_error(without_raylm, job, where="a worker")
     )
-    EventsWriter(job.run.path).write("evaluating")
-    EventsWriter(job.run.path).write_message(phase="a phase of a callback")
+    EventsWriter(job.run_dir.path).write("evaluating")
+    EventsWriter(job.run_dir.path).write_message(phase="a phase of a callback")
     memory = explain_error(torch.OutOfMemoryError("CUDA out of memory."), job, where="rank 1 on b")
     assert "rank 1 on b: out of GPU memory while evaluating" in str(memory)
     unknown = ValueError("a shape")
@@ -80,13 +80,13 @@ def test_errors_that_the_user_can_fix(job: WorkerJob) -> None:
 def test_the_reason_of_a_loss_is_one_line() -> None:
     first = "A worker health check failed.\nWorker info: Worker(\n  rank=0)\n"
     died = f"{first}The actor died unexpectedly before finishing this task.\n\tpid: 7"
-    assert describe_loss(RuntimeError(died)) == "The actor died unexpectedly before finishing this task"
+    assert describe_lost_worker(RuntimeError(died)) == "The actor died unexpectedly before finishing this task"
     assert (
-        describe_loss(RuntimeError(f"{died}\nkilled due to the node running low on memory"))
+        describe_lost_worker(RuntimeError(f"{died}\nkilled due to the node running low on memory"))
         == "its node was low on memory"
     )
     gloo = "[/pytorch/third_party/gloo/gloo/transport/tcp/pair.cc:537] Read error [10.0.0.3]:9448: Connection reset by"
-    assert describe_loss(RuntimeError(f"{gloo} peer. Check the logs")) == "the connection to 10.0.0.3 was lost"
+    assert describe_lost_worker(RuntimeError(f"{gloo} peer. Check the logs")) == "the connection to 10.0.0.3 was lost"
 
 
 def test_only_a_process_that_vanishes_gets_a_hint_about_host_memory(job: WorkerJob) -> None:
@@ -95,31 +95,31 @@ def test_only_a_process_that_vanishes_gets_a_hint_about_host_memory(job: WorkerJ
     trial = ActorDiedError()
     export = WorkerCrashedError()
     for errors in ([peer, worker], [trial], [export]):
-        assert "host memory" in describe_lost_workers(errors, job.run)
-    assert "host memory" in str(find_first_step_crash({0: peer, 1: worker}, job.run))
+        assert "host memory" in describe_lost_workers(errors, job.run_dir)
+    assert "host memory" in str(find_first_step_crash({0: peer, 1: worker}, job.run_dir))
 
     node = ActorDiedErrorContext(actor_id=bytes(16), error_message="The actor died because its node has died.")
     for failure in (ActorDiedError(node), ActorUnavailableError("no route", None)):
-        assert "memory" not in describe_lost_workers([WorkerHealthCheckFailedError("failed", failure)], job.run)
-    job.run.stuck.write_text("rank 1 is stuck")
-    assert describe_lost_workers([worker], job.run) == "rank 1 is stuck"
+        assert "memory" not in describe_lost_workers([WorkerHealthCheckFailedError("failed", failure)], job.run_dir)
+    job.run_dir.stuck.write_text("rank 1 is stuck")
+    assert describe_lost_workers([worker], job.run_dir) == "rank 1 is stuck"
 
 
 def test_a_crash_is_retried_only_after_a_step_or_with_a_lost_node(job: WorkerJob) -> None:
     peer = RuntimeError("Connection closed by peer")
 
     def find_crash(failure: Exception) -> Exception | None:
-        return find_first_step_crash({0: peer, 1: WorkerHealthCheckFailedError("failed", failure)}, job.run)
+        return find_first_step_crash({0: peer, 1: WorkerHealthCheckFailedError("failed", failure)}, job.run_dir)
 
     crash = find_crash(ActorDiedError())
     assert isinstance(crash, FirstStepError)
     assert crash.where == "rank 1"
-    assert find_first_step_crash({0: peer}, job.run) is peer
-    assert find_first_step_crash({0: ConnectionResetError()}, job.run) is None
-    assert find_first_step_crash({0: RuntimeError("killed due to the node running low on memory")}, job.run) is None
+    assert find_first_step_crash({0: peer}, job.run_dir) is peer
+    assert find_first_step_crash({0: ConnectionResetError()}, job.run_dir) is None
+    assert find_first_step_crash({0: RuntimeError("killed due to the node running low on memory")}, job.run_dir) is None
     node = ActorDiedErrorContext(actor_id=bytes(16), error_message="The actor died because its node has died.")
     assert find_crash(ActorDiedError(node)) is None
     assert find_crash(ActorUnavailableError("no route", None)) is None
-    job.run.ranks.mkdir()
-    job.run.stepped.touch()
+    job.run_dir.ranks.mkdir()
+    job.run_dir.stepped.touch()
     assert find_crash(ActorDiedError()) is None

@@ -30,7 +30,7 @@ def test_only_a_cluster_s_dashboard_is_asked_about_the_controller(
     monkeypatch.setattr("raylm.training.launch.ray_train.is_on_cluster", lambda: on_cluster)
     config = load_config(TrainConfig, {"model.path": "m", "data.train": "d"})
     trainer = TorchTrainer(print)
-    with supervise(trainer, SimpleNamespace(config=config, run=RunDir(tmp_path))):
+    with supervise(trainer, SimpleNamespace(config=config, run_dir=RunDir(tmp_path))):
         names = {type(callback).__name__ for callback in trainer._create_default_callbacks()}
     assert ("PlacementGroupCleanerCallback" in names) == on_cluster
 
@@ -39,7 +39,7 @@ def test_the_wait_for_resources_is_reported_and_limited(tmp_path: Path) -> None:
     from ray.train.v2._internal.execution.controller.state import InitializingState, RunningState
 
     config = load_config(TrainConfig, {"model.path": "m", "data.train": "d"})
-    job: Any = SimpleNamespace(config=config, run=RunDir(tmp_path), resources=Resources(1, 2, use_gpu=True))
+    job: Any = SimpleNamespace(config=config, run_dir=RunDir(tmp_path), resources=Resources(1, 2, use_gpu=True))
     timeout = _StartTimeout(job)
     callback = make_controller_callback(timeout.update)
     callback.after_controller_state_update(None, InitializingState())

@@ -66,7 +66,7 @@ class SavesThenStops(Callback):
         self.calls.append("save")
 
     def close(self, run: Run) -> None:
-        (run.job.run.path / "calls").write_text(", ".join(self.calls))
+        (run.job.run_dir.path / "calls").write_text(", ".join(self.calls))
 
 
 @pytest.mark.parametrize(("num_steps", "is_stopped"), [(3, False), (5, True)])

@@ -17,7 +17,7 @@ from tests.training.support import make_config
 def test_the_block_names_lisa_and_the_stage_of_zero(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO, "raylm")
     config = make_config(Path("org/model"), Path("r"), "training.method=lisa", "training.strategy=deepspeed")
-    job: Any = SimpleNamespace(config=config, run=RunDir(Path("/r"), uri="s3://bucket/r?region=a"))
+    job: Any = SimpleNamespace(config=config, run_dir=RunDir(Path("/r"), uri="s3://bucket/r?region=a"))
     log_overview(job, torch.device("cpu"), "bf16", THIS_PROCESS, rank=0, world_size=1)
     assert caplog.messages == [
         "method          lisa (2 active layers for 20 steps each), objective sft",
