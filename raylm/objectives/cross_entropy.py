@@ -186,16 +186,14 @@ class OutputGradients:
 
     The last chunk's weight gradient is deferred to `finish`. With a single chunk, it's therefore allocated only after
     the caller has freed the logits and the converted weight.
+
+    Args:
+        needs_grad: Whether each of the three gradients is needed.
+        states: The hidden states, in the matmul dtype.
+        weight: The output layer's weight, in the matmul dtype.
     """
 
     def __init__(self, needs_grad: Sequence[bool], states: Tensor, weight: Tensor, bias: Tensor | None) -> None:
-        """Prepares to accumulate the gradients.
-
-        Args:
-            needs_grad: Whether each of the three gradients is needed.
-            states: The hidden states, in the matmul dtype.
-            weight: The output layer's weight, in the matmul dtype.
-        """
         self._states = states
         self._weight: Tensor | None = weight
         self._weight_shape = weight.shape

@@ -35,13 +35,15 @@ class DistillObjective:
 
     `forward` is KL(p, q), which is mass-covering (arXiv:1503.02531). `reverse` is KL(q, p), which is mode-seeking. On
     the student's own completions, this is on-policy distillation (arXiv:2306.13649, section 3.1).
+
+    Args:
+        temperature: The temperature that the completions were sampled at. It applies to both distributions.
     """
 
     metrics: tuple[str, ...] = DistillationSettings.METRICS
     """Fraction of labels where both models have the same top token."""
 
     def __init__(self, settings: DistillationSettings, temperature: float = 1.0) -> None:
-        """Takes the temperature that the completions were sampled at, and applies it to both distributions."""
         self._is_reverse = settings.divergence == "reverse"
         self._temperature = temperature
         self.teacher: TeacherModel | None = None

@@ -22,12 +22,15 @@ if TYPE_CHECKING:
 
 
 class PairObjective(ABC):
-    """A loss on preference pairs. Subclasses define the reward of a completion and the loss of a pair."""
+    """A loss on preference pairs. Subclasses define the reward of a completion and the loss of a pair.
+
+    Args:
+        nll_weight: The weight of an extra loss term, the chosen completion's mean next-token loss.
+    """
 
     metrics: tuple[str, ...] = DpoSettings.METRICS
 
     def __init__(self, nll_weight: float) -> None:
-        """Takes the weight of an extra loss term, the chosen completion's mean next-token loss."""
         self._nll_weight = nll_weight
         self.reference: Callable[[PackedBatch], Tensor] | None = None
         """Returns s0, (sequences,) fp32 on the batch's device. Set by a callback."""

@@ -44,6 +44,9 @@ class PolicyGradientObjective:
 
     The KL term is r (q - log q - 1), with q = probability under the reference model / current probability. Its gradient
     equals the per-token KL gradient, even for off-policy rollouts (arXiv:2512.02556, section 3.1).
+
+    Args:
+        temperature: The temperature that the rollouts were sampled at. It applies to the log-probabilities.
     """
 
     metrics: tuple[str, ...] = PolicyGradientSettings.METRICS
@@ -53,7 +56,6 @@ class PolicyGradientObjective:
     """
 
     def __init__(self, settings: PolicyGradientSettings, temperature: float) -> None:
-        """Takes the temperature that the rollouts were sampled at, and applies it to the log-probabilities."""
         self._settings = settings
         self._temperature = temperature
 

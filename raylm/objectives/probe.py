@@ -69,10 +69,13 @@ class _OwnPass:
 
 
 class ModelProbe:
-    """Tests a model for one use. All ranks must make the same calls, and `check_reference` comes first."""
+    """Tests a model for one use. All ranks must make the same calls, and `check_reference` comes first.
+
+    Args:
+        device: Where the model computes. With offloading, its weights may be elsewhere.
+    """
 
     def __init__(self, module: LossModule, use: ModelUse, device: torch.device, precision: str) -> None:
-        """`device` is where the model computes. With offloading, its weights may be elsewhere."""
         self._module = module
         self._model = unwrap_model(module.model)
         self._use = use

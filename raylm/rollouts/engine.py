@@ -163,10 +163,13 @@ def start_engines(
 
 
 class EnginePool:
-    """Distributes work to the engines of a run."""
+    """Distributes work to the engines of a run.
+
+    Args:
+        actors: Handles to RolloutEngine actors.
+    """
 
     def __init__(self, actors: "Sequence[ActorHandle]") -> None:
-        """Takes handles to RolloutEngine actors."""
         self._actors = actors
 
     def close(self) -> None:
@@ -221,15 +224,14 @@ def assign_requests(requests: Sequence[RolloutRequest], num_engines: int) -> lis
 
 
 class RolloutEngine:
-    """A vLLM engine that starts with the weights of the base model. Runs in a Ray actor."""
+    """A vLLM engine that starts with the weights of the base model, once `start` is called. Runs in a Ray actor.
+
+    Args:
+        gpu_fraction: The engine's share of a GPU. Below 1 if it's colocated with a worker, and None on CPUs.
+        run_dir: The run directory where warnings are logged.
+    """
 
     def __init__(self, config: TrainConfig, *, gpu_fraction: float | None, run_dir: Path) -> None:
-        """Loads the tokenizer and sets up logging, without starting vLLM yet.
-
-        Args:
-            gpu_fraction: The engine's share of a GPU. Below 1 if it's colocated with a worker, and None on CPUs.
-            run_dir: The run directory where warnings are logged.
-        """
         from raylm.objectives.load import locate_tokenizer
 
         log_actor_to_events(run_dir, "engine")

@@ -110,10 +110,14 @@ def describe_reward_sources(part: str, names: Sequence[str], rewards: Sequence[S
 
 
 class UnscoredLimit:
-    """Stops a run in which too many rollouts have no reward."""
+    """Stops a run in which too many rollouts have no reward.
+
+    Args:
+        max_ratio: `rollout.max_unscored_ratio`.
+        needs_rewards: If false, only errors count toward the limit.
+    """
 
     def __init__(self, max_ratio: float, *, needs_rewards: bool) -> None:
-        """Takes `rollout.max_unscored_ratio` as the limit. Without `needs_rewards`, only errors count toward it."""
         self._max_ratio = max_ratio
         self._needs_rewards = needs_rewards
         self._ratios: dict[int, float] = {}

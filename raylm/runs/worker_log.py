@@ -68,10 +68,13 @@ def log_actor_to_events(run_dir: Path, actor: str) -> None:
 
 
 class WorkerLog:
-    """Logs worker records on the driver, deduplicating warnings across ranks and actors."""
+    """Logs worker records on the driver, deduplicating warnings across ranks and actors.
+
+    Args:
+        prefix: Text to put before each message, such as `trial 3: `.
+    """
 
     def __init__(self, prefix: str = "") -> None:
-        """Takes a prefix to put before each message, such as `trial 3: `."""
         self._prefix = prefix
         self._first_writer: dict[str, int | str] = {}
 

@@ -38,10 +38,13 @@ PlanMicroBatches = Callable[[StepRows], Sequence[MicroBatch]]
 
 
 class BatchReader:
-    """Reads the tokens and images of micro-batches."""
+    """Reads the tokens and images of micro-batches.
+
+    Args:
+        model_config: The model whose processor prepares images. The processor is loaded at the first image.
+    """
 
     def __init__(self, model_config: ModelConfig) -> None:
-        """Defers loading the model's processor until the first image."""
         self._model_config = model_config
         self._tokens_lock = threading.Lock()
 

@@ -58,18 +58,16 @@ class StepReader:
     """Looks up any step's sequences, starting from a given window. Thread-safe.
 
     It keeps the latest step's windows and prefetches the next window in a thread.
+
+    Args:
+        table: The first window.
+        fetch: Fetches the other windows.
+        start: A window that begins at or before the first step to read. Defaults to the start of the run.
     """
 
     def __init__(
         self, table: TokenTable, order: BatchOrder, fetch: FetchWindow | None = None, start: WindowStart | None = None
     ) -> None:
-        """Reads nothing yet.
-
-        Args:
-            table: The first window.
-            fetch: Fetches the other windows.
-            start: A window that begins at or before the first step to read. Defaults to the start of the run.
-        """
         self.order = order
         self._table = table
         self._fetch = fetch

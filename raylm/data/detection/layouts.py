@@ -40,10 +40,13 @@ _GENERATED_COLUMNS = {"row", "prompt_tokens"}
 
 
 class ColumnSurvey:
-    """What training would make of a file's columns without any settings. Only `names` is computed right away."""
+    """What training would make of a file's columns without any settings. Only `names` is computed right away.
+
+    Args:
+        rows: The file's first rows.
+    """
 
     def __init__(self, path: Path, rows: Sequence[Mapping[str, JsonValue]]) -> None:
-        """Takes a file's first rows."""
         self.names = list_columns(rows)
         self._path = path
         self._rows = rows

@@ -83,18 +83,17 @@ def place_images(messages: Sequence[Message], images: Sequence[JsonValue]) -> li
 
 
 class ImageTokenExpander:
-    """Inserts image placeholder tokens into rendered conversations, just as the model's processor does."""
+    """Inserts image placeholder tokens into rendered conversations, just as the model's processor does.
+
+    Args:
+        load_processor: Returns the processor of the model, or its tokenizer if it accepts only text. Called for the
+            first row with images. None to reject these rows.
+        allow_paths: `data.allow_image_paths`.
+    """
 
     def __init__(
         self, load_processor: Callable[[], "ProcessorMixin | PreTrainedTokenizerBase"] | None, *, allow_paths: bool
     ) -> None:
-        """Loads no processor yet.
-
-        Args:
-            load_processor: Returns the processor of the model, or its tokenizer if it accepts only text. Called for the
-                first row with images. None to reject these rows.
-            allow_paths: `data.allow_image_paths`.
-        """
         self._allow_paths = allow_paths
         self._load_processor = load_processor
         self._cached_inspect = lru_cache(maxsize=1024)(inspect_image)

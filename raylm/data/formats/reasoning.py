@@ -161,10 +161,13 @@ class CompletionReader:
     """Reads completions from their tokens.
 
     The text of an engine is not enough: it lacks markers that are control tokens, and a marker that ends the prompt.
+
+    Args:
+        tokenizer: A fast tokenizer.
+        markers: The model's own reasoning markers, if known.
     """
 
     def __init__(self, tokenizer: "PreTrainedTokenizerBase", markers: Sequence[ReasoningMarkers] = ()) -> None:
-        """Takes a fast tokenizer and, if known, the model's own reasoning markers."""
         self._tokenizer = tokenizer
         self._markers = markers
         self._control = {tokenizer.convert_tokens_to_ids(token): token for token in list_control_tokens(tokenizer)}

@@ -162,7 +162,14 @@ def tokenize_all(
 
 
 class WindowReader:
-    """Returns the tokens of windows. Ray Data tokenizes what isn't cached, unless that's quicker in this process."""
+    """Returns the tokens of windows. Ray Data tokenizes what isn't cached, unless that's quicker in this process.
+
+    Args:
+        name: Shown in Ray's dashboard, followed by the window number.
+        is_background: Whether workers train at the same time.
+        wrong_kinds: Kind of rows (ROW_KINDS) -> why the run cannot use it. After the first window, these rows are
+            malformed, so that a run that has started can skip them.
+    """
 
     def __init__(
         self,
@@ -173,14 +180,6 @@ class WindowReader:
         wrong_kinds: Mapping[str, str] | None = None,
         show_progress: ShowProgress = lambda text: None,
     ) -> None:
-        """Reads nothing yet.
-
-        Args:
-            name: Shown in Ray's dashboard, followed by the window number.
-            is_background: Whether workers train at the same time.
-            wrong_kinds: Kind of rows (ROW_KINDS) -> why the run cannot use it. After the first window, these rows are
-                malformed, so that a run that has started can skip them.
-        """
         self._dataset = dataset
         self._name = name
         self._is_background = is_background

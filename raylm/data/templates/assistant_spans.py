@@ -67,10 +67,14 @@ class TurnEnding:
 
 
 class AssistantTurnRenderer:
-    """Renders the sequences of a conversation, with any chat template."""
+    """Renders the sequences of a conversation, with any chat template.
+
+    Args:
+        control_tokens: The tokenizer's control tokens.
+        eos_token: The tokenizer's EOS token, which ends a reply if the template doesn't.
+    """
 
     def __init__(self, render: JinjaRenderer, control_tokens: Sequence[str], eos_token: str) -> None:
-        """Takes the tokenizer's control tokens and its EOS token, which ends a reply if the template doesn't."""
         self._render = render
         self._eos = eos_token
         self._control = re.compile("|".join(map(re.escape, control_tokens)) or r"(?!)")

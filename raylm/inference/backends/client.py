@@ -82,20 +82,18 @@ class ServerAddress(NamedTuple):
 class ApiClient:
     """A connection to the server in `config.model`. Several threads may use it at once.
 
+    Args:
+        key_setting: The setting behind `config.api_key_env`, for messages.
+
+    Raises:
+        ConfigError: The URL is invalid, or the variable in `api_key_env` isn't set.
+
     Attributes:
         url: The API's base URL, without a password, query or model name.
         requested_name: The part after `#`, if any.
     """
 
     def __init__(self, config: InferenceConfig, *, key_setting: str = "api_key_env") -> None:
-        """Checks the settings, but sends nothing yet.
-
-        Args:
-            key_setting: The setting behind `config.api_key_env`, for messages.
-
-        Raises:
-            ConfigError: The URL is invalid, or the variable in `api_key_env` isn't set.
-        """
         import openai
 
         if not config.is_server:

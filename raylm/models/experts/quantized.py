@@ -36,6 +36,10 @@ _LLAMA_4_EXPERTS = "Llama4TextExperts"
 class Nf4Matrices(nn.Module):
     """One frozen matrix of each expert of a layer. It replaces their parameter, and multiplies like `multiply_grouped`.
 
+    Args:
+        is_transposed: Whether `weight` is (experts, in_features, out_features).
+        kept_experts: The experts that this rank keeps. The others are never read, and their values are undefined.
+
     Attributes:
         shape: (experts, out_features, in_features). As in a linear layer, blocks run along the input.
         weight: The original parameter. After `quantize`: (experts, blocks, BLOCK_SIZE / 2) uint8.
@@ -43,12 +47,6 @@ class Nf4Matrices(nn.Module):
     """
 
     def __init__(self, weight: nn.Parameter, *, is_transposed: bool, kept_experts: slice = slice(None)) -> None:
-        """Wraps the weight without quantizing it yet.
-
-        Args:
-            is_transposed: Whether `weight` is (experts, in_features, out_features).
-            kept_experts: Those that this rank keeps. The others are never read, and their values are undefined.
-        """
         super().__init__()
         self.shape = weight.mT.shape if is_transposed else weight.shape
         self.weight = weight

@@ -82,6 +82,10 @@ class ConversationRecorder:
     might not reproduce the sampled tokens. Any other prompt starts a new sequence, for example when the chat template
     drops earlier thinking or an agent trims its history. The model therefore trains on exactly the prompts it would get
     from a server.
+
+    Args:
+        make_params: Maps a request's SamplingParams and position in the conversation to the parameters to use.
+        max_tokens: `rollout.max_tokens`.
     """
 
     def __init__(
@@ -92,12 +96,6 @@ class ConversationRecorder:
         *,
         max_tokens: int,
     ) -> None:
-        """Starts an empty record.
-
-        Args:
-            make_params: Maps a request's SamplingParams and position in the conversation to the parameters to use.
-            max_tokens: `rollout.max_tokens`.
-        """
         self._max_tokens = max_tokens
         self._agent_limits: list[int] = []
         """Limits below `max_tokens` that the agent has set. A completion of such a length is not truncated."""

@@ -21,10 +21,13 @@ _MAX_EXPONENT = 700
 
 
 class Evaluation(Callback):
-    """Logs `eval/loss` at intervals, after the last step, and before the first one with `eval_on_start`."""
+    """Logs `eval/loss` at intervals, after the last step, and before the first one with `eval_on_start`.
+
+    Args:
+        measures: Functions that return metrics for the current weights, such as `eval/loss`. All ranks call them.
+    """
 
     def __init__(self, *measures: Callable[[Run], dict[str, float]]) -> None:
-        """Takes functions that return metrics for the current weights, such as `eval/loss`. All ranks call them."""
         self._measures = measures
         self._is_delayed = False
 

@@ -63,14 +63,13 @@ class GradientDifference:
 
 class GradientCheck(Callback):
     """Compares the run's gradients with the reference. Must start before any callback that runs the model or loads a
-    checkpoint."""
+    checkpoint.
+
+    Args:
+        lisa: Selects the blocks to compare, since gradients for all blocks wouldn't fit in memory.
+    """
 
     def __init__(self, lisa: "Lisa | None" = None) -> None:
-        """Checks nothing yet.
-
-        Args:
-            lisa: Selects the blocks to compare, since gradients for all blocks wouldn't fit in memory.
-        """
         self._lisa = lisa
 
     def start(self, run: Run) -> None:

@@ -49,15 +49,14 @@ class ReferenceLogProbs:
 
 
 class Reference(Callback):
-    """Computes the reference log-probabilities and passes them to the objective."""
+    """Computes the reference log-probabilities and passes them to the objective.
+
+    Args:
+        read: Returns this rank's share of the run's rows, skipping the given digests.
+        caches: Where the log-probabilities are stored.
+    """
 
     def __init__(self, read: Callable[[np.ndarray], Iterable[PackedBatch]], caches: Sequence[Cache]) -> None:
-        """Computes nothing yet.
-
-        Args:
-            read: Returns this rank's share of the run's rows, skipping the given digests.
-            caches: Where the log-probabilities are stored.
-        """
         self._read = read
         self._caches = caches
 

@@ -49,15 +49,13 @@ class RolloutEvaluation(Callback):
 
     Rank 0 talks to the engines in threads. The other ranks wait in short collectives, because a long one would exceed
     the timeout of the process group.
+
+    Args:
+        start: Starts the engines. None except on rank 0.
+        num_ahead: Number of generation batches that are generated in advance.
     """
 
     def __init__(self, start: "Callable[[], RolloutCollector] | None", num_ahead: int = 0) -> None:
-        """Starts nothing yet.
-
-        Args:
-            start: Starts the engines. None except on rank 0.
-            num_ahead: Number of generation batches that are generated in advance.
-        """
         self._start_engines = start
         self._engines: RolloutCollector | None = None
         self._threads = ThreadPoolExecutor(1 + num_ahead, "rollouts")
@@ -158,10 +156,13 @@ class RolloutEvaluation(Callback):
 
 
 class Rollouts(RolloutEvaluation):
-    """Provides the micro-batches of online RL."""
+    """Provides the micro-batches of online RL.
+
+    Args:
+        start: Starts the engines. None except on rank 0.
+    """
 
     def __init__(self, config: RolloutConfig, start: "Callable[[], RolloutCollector] | None") -> None:
-        """Takes a function that starts the engines on rank 0. The other ranks pass None."""
         super().__init__(start, config.max_staleness)
         self._config = config
         self._generation_index = -1

@@ -13,10 +13,13 @@ from raylm.storage.hub_files import get_commit
 
 
 class HubPins:
-    """Resolves each Hub branch or tag only once in a run's life, like a lock file."""
+    """Resolves each Hub branch or tag only once in a run's life, like a lock file.
+
+    Args:
+        commits: The commits that are already pinned, such as a resumed run's `Attempt.commits`.
+    """
 
     def __init__(self, commits: Mapping[str, str]) -> None:
-        """Starts from the commits that the resumed attempt recorded in `Attempt.commits`."""
         self.commits = dict(commits)
 
     def open_dataset(self, sources: tuple[SourceConfig, ...], setting: str, config: TrainConfig) -> FileDataset:

@@ -36,10 +36,12 @@ class MasterWeights:
 
     With FSDP, each rank keeps the values of its shards. With DDP, one rank keeps a matrix for all, and broadcasts it.
     All ranks must call each method, except `restore_ranges`.
+
+    Args:
+        precision: The compute precision, bf16 or fp16.
     """
 
     def __init__(self, module: LossModule, precision: str, *, is_sharded: bool) -> None:
-        """Sets up offloading for the compute precision (bf16 or fp16) without changing the model yet."""
         self._model = module.model
         self._precision = precision
         self._is_sharded = is_sharded
