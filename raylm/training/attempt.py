@@ -78,7 +78,7 @@ class OpenRun:
 
     @property
     def config(self) -> TrainConfig:
-        """The resolved settings. Those that depend on the data or the machines are still `auto`."""
+        """The resolved settings. Any that depend on the data or the machines are still `auto`."""
         return self.resolved.config
 
 
@@ -157,7 +157,7 @@ def begin_attempt(run: OpenRun, data: PreparedData, layout: Layout, resources: R
 
 
 def link_parents(resolved: ResolvedRun, job: WorkerJob) -> WorkerJob:
-    """Returns a job that reads its own links to any run that it starts from (runs/parents.py)."""
+    """Links any parent run's model into this run, and returns a job that loads it from there (runs/parents.py)."""
     for setting, parent in resolved.parents.items():
         if parent.run:
             link_parent(job.run_dir.store, setting, parent.name)
@@ -175,7 +175,7 @@ def _stays_stopped(reason: str | None, last: Attempt, attempt: Attempt) -> bool:
 
 
 def _check_same_training(run: RunDir, point: ResumePoint, attempt: Attempt, *, was_stopped: bool) -> None:
-    """Raises CheckpointError if an attempt without any steps asks for changes that only a step could apply."""
+    """Raises CheckpointError if training settings have changed, but no steps are left to apply them to."""
     trained = point.history[-1]
     changes = trained.compare(attempt.settings, attempt.fingerprint, SAME_STEPS)
     # Offline runs use the rollout section only for evaluation.
@@ -208,7 +208,7 @@ def _check_unchanged(run: OpenRun, attempt: Attempt, data: PreparedData) -> None
 
 
 def _clear_outdated_windows(job: WorkerJob, num_windows: int) -> None:
-    """Deletes the window records of attempts that this one doesn't continue, which may have had other data."""
+    """Deletes the window records unless this attempt continues the one that wrote them, since the data may differ."""
     run = job.run_dir
     marker = run.windows / f"started-{job.attempts[0].time}"
     if not marker.is_file():

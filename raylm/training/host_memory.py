@@ -33,7 +33,7 @@ class RankMemory:
 
     Attributes:
         node_free: Free host memory, which all ranks of the node share.
-        host_reserved: Its part of the node's host memory, if other runs use the node too.
+        host_reserved: The rank's share of the node's host memory. All of it, unless other runs use the node too.
     """
 
     node: str
@@ -42,8 +42,10 @@ class RankMemory:
 
 
 def choose_experts_folder(job: WorkerJob, host_share: float, *, rank: int, world_size: int) -> Path | None:
-    """Returns the run directory if QLoRA's experts don't fit in host memory before quantization, when they're four
-    times as large. Otherwise returns None. All ranks must call it before loading the model."""
+    """Returns a folder for QLoRA's unquantized experts, or None if they fit in host memory.
+
+    Experts are four times as large before quantization. All ranks must call it before loading the model.
+    """
     config = job.config
     num_weights = _count_quantized_expert_weights(config)
     if not num_weights:
@@ -70,7 +72,7 @@ def choose_experts_folder(job: WorkerJob, host_share: float, *, rank: int, world
 
 
 def fits_in_host_memory(num_bytes: int, *, world_size: int) -> bool:
-    """Returns whether all ranks can allocate their own `num_bytes` at once, and leave as much again for the next steps.
+    """Returns whether all ranks can allocate `num_bytes` at once, and still have that much free for later steps.
 
     All ranks must call it, and get the same answer.
     """
@@ -89,13 +91,13 @@ def measure_rank_memory(host_share: float) -> RankMemory:
 
 
 def find_host_limit(ranks: Sequence[RankMemory]) -> float:
-    """Returns the bytes of host memory that every rank has."""
+    """Returns the host memory available to the rank with the least, in bytes."""
     ranks_by_node = Counter(rank.node for rank in ranks)
     return min(min(rank.node_free / ranks_by_node[rank.node], rank.host_reserved) for rank in ranks)
 
 
 def _count_quantized_expert_weights(config: TrainConfig) -> int:
-    """Returns the number of weights of experts that a run quantizes: 0 for other methods than QLoRA.
+    """Returns how many expert weights a run quantizes, which is 0 unless it uses QLoRA.
 
     Raises:
         ModelError: The model can't be built from its configuration.

@@ -32,9 +32,9 @@ class Resources:
     cpus_per_worker: int = 1
     use_gpu: bool = False
     gpus_per_worker: float = 1.0
-    """GPUs of each worker if use_gpu is set. A fraction lets several runs share a GPU."""
+    """GPUs per worker, if `use_gpu` is set. A fraction lets several runs share a GPU."""
     engine_gpu_share: float = 1.0
-    """Fraction of a GPU for each engine of online training. Below 1, it's a part of what a worker reserves."""
+    """Fraction of a GPU for each rollout engine. Below 1, it comes out of what a worker reserves."""
     threads: int | None = None
     """CPU threads per worker, such as the user's OMP_NUM_THREADS. Defaults to an equal share of the node's CPUs."""
     shares_nodes: bool = False
@@ -42,14 +42,14 @@ class Resources:
 
     @property
     def per_worker(self) -> dict[str, float]:
-        """CPUs and GPUs of a worker, by Ray's names."""
+        """A worker's CPUs and GPUs, as a Ray resource dict."""
         if self.use_gpu:
             return {"CPU": self.cpus_per_worker, "GPU": self.gpus_per_worker}
         return {"CPU": self.cpus_per_worker}
 
     def compute_host_share(self, node: Mapping[str, float]) -> float:
         """Returns the fraction of a node's host memory that a worker may use. If runs share the node, that's the
-        worker's fraction of its GPUs, or of its CPUs in a run without GPUs."""
+        worker's share of the node's GPUs, or of the node's CPUs in a run without GPUs."""
         if not self.shares_nodes:
             return 1.0
         name = "GPU" if self.use_gpu else "CPU"
@@ -93,7 +93,7 @@ class WorkerJob:
     attempts: tuple[Attempt, ...] = ()
     """The attempts that produced `start_from`, followed by this attempt."""
     is_trial: bool = False
-    """Whether the run is a sweep's trial, whose checkpoints are its reports."""
+    """Whether the run is a sweep's trial. A trial reports to the sweep by saving a checkpoint."""
 
     @property
     def attempt_number(self) -> int:

@@ -32,13 +32,13 @@ _SAMPLE_STEPS = 32
 _SAMPLE_EXAMPLES = 16_384
 """An estimate plans steps until it reaches one of these two limits."""
 _ATTENTION_WIDTHS = 14
-"""Per token and layer, the matrices cost about 28 x width² operations, and causal attention 2 x width x length. So
-they're equal at a length of this many widths."""
+"""The sequence length, in multiples of the hidden size, at which attention costs as much as the matrices. Per token and
+layer, the matrices take about 28 x width² operations, and causal attention takes 2 x width x length."""
 
 
 @dataclass(frozen=True, slots=True)
 class PackingEstimate:
-    """What the micro-batches of some steps look like."""
+    """How efficiently a sample of steps packs into micro-batches."""
 
     computed_ratio: float
     """The share of the tokens that's computed. 1 without sharing."""
@@ -49,7 +49,7 @@ class PackingEstimate:
 def make_packing_options(
     config: TrainConfig, hf_config: "PreTrainedConfig", *, shares_prefixes: bool
 ) -> PackingOptions:
-    """Returns the options that a run is expected to have. A sequence-parallel group counts as one rank."""
+    """Returns the packing options that a run is expected to use. A sequence-parallel group counts as one rank."""
     packs = not depends_on_batch(hf_config, config.max_seq_len)
     return PackingOptions(
         max_tokens=config.training.micro_batch_limit if packs else 1,
@@ -60,7 +60,7 @@ def make_packing_options(
 
 
 def get_packing_options(run: "Run") -> PackingOptions:
-    """Returns a running worker's options, which follow from the checks of its model."""
+    """Returns a running worker's packing options, based on what its model turned out to support."""
     module = run.strategy.module
     options = make_packing_options(run.config, module.model.config, shares_prefixes=module.shares_prefixes)
     num_groups = run.strategy.world_size // run.config.training.sequence_parallel_size
@@ -77,7 +77,7 @@ def estimate_packing(table: TokenTable, order: BatchOrder, options: PackingOptio
     examples = order.list_examples(table, epoch=0)
     batch_size = order.global_batch_size
     if len(examples) < batch_size and max(order.steps_per_epoch, default=0) > 1:
-        # The table is only a sample. Its copies would share everything.
+        # The table is only a sample, so repeat its rows. Sharing is off, because the repeats would share every token.
         examples = examples.repeat(math.ceil(batch_size / max(1, len(examples))))[:batch_size]
         options = replace(options, shares_prefixes=False)
     num_steps = min(math.ceil(len(examples) / batch_size), order.num_steps)

@@ -68,7 +68,7 @@ class ResolvedRun:
     train_files: tuple[SourceFile, ...]
     eval_files: tuple[SourceFile, ...]
     code: Mapping[str, str]
-    """Setting that names user code -> the code's digest."""
+    """The digest of the user's code, for each setting that names some."""
     commits: Mapping[str, str]
     """See `Attempt.commits`."""
     requested: TrainConfig
@@ -76,7 +76,7 @@ class ResolvedRun:
     parents: Mapping[str, ResolvedModel]
     """What training starts from, by setting: `model.path`, and `lora.adapter` if it's set."""
     agent_ignores_columns: bool = False
-    """Whether `rollout.environment` gets no columns of the rows. `resolve_with_tokenizer` imports it and sets this."""
+    """Whether `rollout.environment` ignores the rows' columns. Set by `resolve_with_tokenizer`, which imports it."""
 
     @property
     def aliases(self) -> list[Mapping[str, str]]:
@@ -221,7 +221,7 @@ def resolve_data(
     if not (config.rollout and config.objective.is_online):
         config = resolve_lengths(config)
         return config, dataset.copy_with(config=config.data)
-    use = PromptUse(has_rewards=bool(config.rollout.reward_names))  # they aren't imported, so may use any column
+    use = PromptUse(has_rewards=bool(config.rollout.reward_names))  # assumes that rewards may use any column
     config = choose_rollout_lengths(config, [dataset], context=find_context(config))
     assert config.rollout is not None
     prompts = PromptOptions(config.max_seq_len - config.rollout.completion_tokens, use)
@@ -257,7 +257,7 @@ def resolve_learning_rate(config: TrainConfig) -> TrainConfig:
 
 
 def make_paths_absolute(config: TrainConfig) -> TrainConfig:
-    """Returns the configuration for workers on any node: `make_inputs_absolute`, and the run directory's location.
+    """Like `make_inputs_absolute`, but also makes the run directory absolute, so the settings work on any node.
 
     Raises:
         RunDirError: The location can't be used, such as a relative `output` in a Ray job.
@@ -334,7 +334,7 @@ def _inherit_settings(config: TrainConfig) -> TrainConfig:
 
 
 def _inherit_columns(config: TrainConfig, pins: HubPins) -> TrainConfig:
-    """Reads datasets as the run of `lora.adapter` did. Another objective needs other columns of the same rows."""
+    """Reuses the column settings that `lora.adapter` was trained with, unless the objective has changed."""
     record = find_record(parse_path(config.lora.adapter)) if config.lora.adapter else None
     if record is None or record.objective != config.objective.name:
         return config

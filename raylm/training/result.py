@@ -133,7 +133,7 @@ class TrainResult(ReadableResult):
         return shlex.join(["raylm", "chat", folder])
 
     def _suggest_resume(self, folder: str, for_shell: bool) -> str:
-        """config.yaml is no help if it's in object storage, or if the run had Python objects."""
+        """Returns how to resume. config.yaml can't be used if it's in object storage, or the run had Python objects."""
         if not for_shell:
             return f'repeat the call with output="{self.output}", resume="auto"'
         if get_scheme(folder):

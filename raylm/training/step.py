@@ -1,6 +1,6 @@
 """One optimizer step: gradient accumulation over its micro-batches, gradient clipping, and the update.
 
-The loss is a sum that is divided by one count over all ranks: the labels or pairs of the global batch. So packing,
+The loss is summed over all ranks, then divided by the number of labels or pairs in the global batch. So packing,
 gradient accumulation and the number of ranks do not change the gradient. This module imports neither Ray nor callbacks.
 """
 
@@ -62,7 +62,7 @@ def train_step(
         heartbeat: See `Run.heartbeat`.
         scaler: Loss scaler for fp16. With it, a gradient that is not finite only skips the update.
         record_losses: Called with the step, the rows of this rank, and their losses (objectives/base.py).
-        remedy: Advice in the error.
+        remedy: The advice to give if the loss or the gradient isn't finite.
 
     Raises:
         TrainingError: The loss or the gradient is not finite; the weights are then not updated.

@@ -26,7 +26,7 @@ from raylm.training.host_memory import fits_in_host_memory
 logger = logging.getLogger(__name__)
 
 MAX_WRITING_RATIO = 0.05
-"""The default interval grows so that writing takes at most this share of the time."""
+"""The default interval grows so that writing checkpoints takes at most this share of the run's time."""
 _POLL_S = 0.2
 
 
@@ -65,7 +65,7 @@ class Checkpoints(Callback):
             minutes=config.interval_minutes,
         )
         self._saved_at = time.monotonic()
-        if strategy.rank == 0:  # its writer deletes unfinished uploads
+        if strategy.rank == 0:  # rank 0's writer deletes unfinished uploads, so the run must still be ours
             retry(check_ownership, job.run_dir)
         # A random name that all ranks share: the sum over ranks broadcasts rank 0's number.
         token = torch.tensor(secrets.randbits(60) if strategy.rank == 0 else 0, device=strategy.device)
@@ -96,7 +96,7 @@ class Checkpoints(Callback):
             run.needs_backup = time.monotonic() - self._saved_at >= interval_s
 
     def save(self, run: Run) -> None:
-        """Writes a checkpoint. Waits until it's complete after the last step, or if a copy of the state doesn't fit."""
+        """Writes a checkpoint. Blocks if it's the last one, or if there's no RAM for a background copy of the state."""
         self._saved_at = time.monotonic()
         run.show(Phase.SAVING)
         run.heartbeat(f"is saving step {run.step}")
@@ -131,8 +131,8 @@ class Checkpoints(Callback):
         return fits
 
     def _wait(self, run: Run) -> None:
-        """Waits until all ranks have written their shards. Any rank's bytes are a heartbeat for all of them, so waiting
-        for a slow upload doesn't count as being stuck."""
+        """Waits until all ranks have written their shards. Progress on any rank counts as a heartbeat for all of
+        them, so a slow upload isn't mistaken for a hang."""
         previous_bytes = 0
         while True:
             is_writing = not self._writer.wait(_POLL_S)
@@ -155,7 +155,7 @@ def _count_optimizer_bytes(ranges: Mapping[str, TensorRange]) -> int:
 
 
 def _compute_score(run: Run) -> float | None:
-    """Returns `CheckpointMeta.score`. A sweep ranks a `train/` metric by its last report, so that's the one to keep."""
+    """Returns `CheckpointMeta.score`. Sweeps rank a `train/` metric by its last report, so later steps score better."""
     score = run.config.checkpoint.compute_score(run.metrics)
     if score is not None and run.job.is_trial and is_batch_metric(run.config.checkpoint.metric):
         return -run.step
@@ -163,8 +163,11 @@ def _compute_score(run: Run) -> float | None:
 
 
 def _can_be_best(run: Run) -> bool:
-    """Returns whether this step's checkpoint gets a score: only if it would exist on a machine of any speed, and
-    without interruptions. `EarlyStopping` requests one for every improvement."""
-    if run.job.is_trial and run.stopped:  # it ends for good at its time limit
+    """Returns whether this step's checkpoint may become the best one.
+
+    Checkpoints caused by the clock or an interruption may not, or the result would depend on the machine's speed.
+    `EarlyStopping` requests a checkpoint after every improvement.
+    """
+    if run.job.is_trial and run.stopped:  # a trial isn't resumed after its time limit
         return True
     return run.save_requested or (run.is_over and run.stopped not in (REQUESTED, TIME_LIMIT))

@@ -1,4 +1,4 @@
-"""Ends a run with its data, if its length was only estimated (`BatchOrder.has_open_end`)."""
+"""Ends a run when its data runs out, if the number of steps was only estimated (`BatchOrder.has_open_end`)."""
 
 from contextlib import suppress
 
@@ -18,7 +18,7 @@ class DataEnd(Callback):
         self._look_ahead(run, 0)
 
     def before_step(self, run: Run) -> None:
-        """Looks past this step, and past all steps whose rollouts may be started now."""
+        """Checks whether the data ends after this step, or after any step whose rollouts may start now."""
         rollout = run.config.rollout if run.config.objective.is_online else None
         self._look_ahead(run, (1 + rollout.max_staleness) * rollout.steps_per_generation if rollout else 1)
 

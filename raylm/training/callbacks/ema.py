@@ -1,6 +1,6 @@
 """Averages the weights over steps. Evaluation and export use the averages instead of the raw weights.
 
-They are part of the optimizer state of each parameter, so they are sharded, saved and restored with it.
+The averages are part of each parameter's optimizer state, so they are sharded, saved and restored with it.
 """
 
 from collections.abc import Iterator
@@ -52,8 +52,8 @@ class MovingAverage(Callback):
 def use_averaged_weights(strategy: Strategy, config: TrainConfig) -> Iterator[None]:
     """Swaps in the averaged weights for the block, if averaging is on. All ranks must call it.
 
-    Moving averages are swapped with the weights, which needs no memory. Averages of a schedule-free optimizer are
-    computed, and the weights are stored in host memory, because computing them back would round them.
+    Moving averages are swapped with the weights, which needs no memory. A schedule-free optimizer's averages
+    are computed, and the weights are backed up in host memory, because reversing the computation would round them.
     """
     swapped = []
     backups = []

@@ -17,7 +17,7 @@ from raylm.training.callbacks.interval import Interval
 from raylm.utils.device import autocast
 
 _MAX_EXPONENT = 700
-"""Limit of the loss for the perplexity: `math.exp` overflows a little above it."""
+"""The largest loss that gets a finite perplexity. `math.exp` overflows a little above it."""
 
 
 class Evaluation(Callback):
@@ -32,7 +32,7 @@ class Evaluation(Callback):
         self._is_delayed = False
 
     def start(self, run: Run) -> None:
-        """Evaluates the base model if `eval_on_start` is set. Retries the final evaluation if nothing else failed."""
+        """Evaluates the base model if `eval_on_start` is set. Also runs a finished run's missing last evaluation."""
         self._interval = _choose_interval(run)
         if _evaluates_on_start(run) and run.step == 0:
             self._evaluate(run)
@@ -83,7 +83,10 @@ def _evaluates_on_start(run: Run) -> bool:
 
 
 def _is_due_at_time_limit(run: Run) -> bool:
-    """The exported model needs a score. But a run that may resume mustn't lose patience to an extra evaluation."""
+    """Returns whether to evaluate at the time limit, so that the exported model has a score.
+
+    Skipped if the extra evaluation would count toward early stopping once the run resumes.
+    """
     needs_score = run.job.is_trial or not run.config.training.early_stopping_patience
     return bool(needs_score and run.job.deadline and run.strategy.broadcast(run.requested_stop == TIME_LIMIT))
 
@@ -99,8 +102,7 @@ def evaluate(run: Run, batches: Iterable[PackedBatch], names: tuple[str, ...] = 
     All ranks must call it, with the same number of batches.
 
     Args:
-        names: Names of the datasets, if each should also have its own loss. `PackedBatch.eval_set` is the index of its
-            dataset.
+        names: The datasets' names, to also report a loss for each. `PackedBatch.eval_set` indexes them.
     """
     strategy = run.strategy
     objective = run.strategy.module.objective

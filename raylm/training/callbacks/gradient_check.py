@@ -43,10 +43,10 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 GRADIENT_TOLERANCE = {"fp32": 0.01, "bf16": 0.1, "fp16": 0.05}
-"""Relative difference above which the check warns. On a CPU in bf16, and before rounding is subtracted, SmolLM2-135M
-has 0.07, tiny dense models up to 0.07, and tiny models with experts up to 0.6."""
+"""Relative difference above which the check warns. Measured on a CPU in bf16, before rounding noise is subtracted:
+0.07 for SmolLM2-135M, up to 0.07 for tiny dense models, and up to 0.6 for tiny MoE models."""
 GROSS_DIFFERENCE = 0.3
-"""Relative difference above which gradients are wrong. A gradient that is doubled or halved has 0.5."""
+"""Relative difference above which gradients are wrong. Doubling or halving a gradient gives 0.5."""
 NUM_PROBE_ROWS = 3
 """Number of test batches that must show a difference."""
 
@@ -94,7 +94,7 @@ class GradientCheck(Callback):
 
 
 class _GradientProbe:
-    """Compares the gradients of test rows with plain ones. All ranks make the same calls, with the same results."""
+    """Compares test rows' gradients with the reference. All ranks make the same calls and get the same results."""
 
     def __init__(self, run: Run) -> None:
         self._run = run
@@ -104,13 +104,13 @@ class _GradientProbe:
         self._expert_choices = ExpertChoices()
 
     def compare(self, path: ComputePath) -> GradientDifference | None:
-        """Returns the difference of the gradients of a path. None if an overflow prevents the comparison."""
+        """Returns how far a path's gradients are from the reference, or None if an overflow prevents comparing."""
         tolerance = GRADIENT_TOLERANCE[self._run.precision]
         may_overflow = self._run.precision == "fp16"  # a step would lower the loss scale
         sizes = torch.full((len(self._names),), math.inf, dtype=torch.float64)
         sizes_with_rounding = sizes
         for row in range(NUM_PROBE_ROWS):
-            # The plain way chooses the experts, because with sequence parallelism only it has all tokens on each rank.
+            # The reference picks the experts: with sequence parallelism, no other path has all tokens on each rank.
             expected = self._get_plain_sketches(row, perturbs=False)
             actual = self._sketch(path, row)
             perturbed = expected
@@ -138,7 +138,7 @@ class _GradientProbe:
         return self._plain_sketches[row, perturbs]
 
     def _sketch(self, path: ComputePath, row: int) -> Tensor:
-        """Returns the sketches of the gradients, summed over the ranks, on the CPU. Each rank has the same row."""
+        """Returns a test row's gradient sketches on the CPU, summed over the ranks, which all compute the same row."""
         run = self._run
         strategy = run.strategy
         vocab_size = unwrap_model(strategy.module.model).config.get_text_config().vocab_size
@@ -159,7 +159,7 @@ class _GradientProbe:
 
 
 def _list_paths(run: Run) -> list[ComputePath]:
-    """Returns the ways in which a run's steps compute gradients."""
+    """Returns the code paths that the run's steps use to compute gradients."""
     module = run.strategy.module
     path = ComputePath(
         packs_sequences=module.packs_sequences or run.config.sequences_per_example > 1,

@@ -28,7 +28,7 @@ EXIT_CODE = 75
 """Exit code of a process that ends because a rank is stuck (EX_TEMPFAIL)."""
 
 GROUP_FILE = "group"
-"""File with the number of the newest group of workers."""
+"""The file that holds the newest worker group's number."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,7 +60,7 @@ class Heartbeat(Callback):
         write_atomically(
             run.job.run_dir.ranks / GROUP_FILE, str(group)
         )  # by all ranks, because nodes may share no folder
-        run.job.run_dir.stuck.unlink(missing_ok=True)  # the previous group's hang mustn't explain this group's end
+        run.job.run_dir.stuck.unlink(missing_ok=True)  # or an old hang would be blamed for this group's failure
         self._group = group
         self._write_status(run)
         run.heartbeat = self._record_heartbeat
@@ -69,7 +69,7 @@ class Heartbeat(Callback):
         self._thread.start()
 
     def after_step(self, run: Run, result: StepResult) -> None:
-        """Records the first step, from which on a crash is worth a restart (launch/failures.py)."""
+        """Records that a step has completed. From then on, a crash restarts the workers (launch/failures.py)."""
         if not self._has_stepped:
             run.job.run_dir.stepped.touch()
             self._has_stepped = True

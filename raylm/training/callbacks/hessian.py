@@ -35,11 +35,12 @@ class HessianEstimate(Callback):
 
 
 def estimate_hessian(run: Run, *, seed: int) -> None:
-    """Updates the estimate of the optimizer with the next global batch, unless the gradients are not finite. All ranks
-    must call it.
+    """Updates the optimizer's Hessian estimate from the next global batch. All ranks must call it.
+
+    The update is skipped if the gradients aren't finite.
 
     Args:
-        seed: For sampling labels, which depend on the seed and the rows, but not on the ranks.
+        seed: Seeds the sampled labels. They depend on the rows, but not on which rank has them.
     """
     strategy = run.strategy
     num_labels = int(strategy.sum_numbers([sum(batch.loss_tokens for batch in run.micro_batches)]))

@@ -37,7 +37,7 @@ class Lisa(Callback):
         prefix = next(name for name, module in model.named_modules() if module is blocks) + "."
         self._num_layers = len(blocks)
         self._blocks: dict[str, int | None] = {}
-        """Name of a parameter -> index of its decoder block, or None if it is outside of the blocks."""
+        """Each parameter's decoder block index by name, or None for parameters outside the blocks."""
         for name, _ in trainable:
             if name.startswith(prefix):
                 self._blocks[name] = int(name.removeprefix(prefix).split(".")[0])

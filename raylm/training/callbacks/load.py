@@ -34,11 +34,11 @@ def add_callbacks(loaded: LoadedConfig[TrainConfig], callbacks: Sequence[Callbac
     """Appends the callbacks passed to `raylm.train(callbacks=…)` to `training.callbacks`.
 
     Raises:
-        ConfigError: One of them isn't a valid entry for that setting.
+        ConfigError: A callback isn't a valid entry for that setting.
     """
     if not callbacks:
         return loaded
-    # A run's config.yaml has only the names of its objects, which these replace.
+    # A run's config.yaml stores callback objects only by name. The objects passed here replace those names.
     names = loaded.config.training.callbacks
     loadable = [name for name in names if isinstance(name, ObjectName) or not is_object_name(name)]
     overrides = {"training.callbacks": [*loadable, *callbacks]}

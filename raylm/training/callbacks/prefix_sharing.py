@@ -1,4 +1,4 @@
-"""Records what prefix sharing saves, and tells the user what its absence costs."""
+"""Logs how many tokens prefix sharing saves, and warns if the run misses large savings."""
 
 from raylm.data.batching.sampler import BatchOrder
 from raylm.data.tokenization.table import TokenTable
@@ -14,7 +14,7 @@ from raylm.utils.display import details
 
 
 class PrefixSharingLog(Callback):
-    """Logs the share of tokens saved in the first step that saves any, and in all steps at the end. For rank 0."""
+    """Logs the share of tokens saved: once at the first saving, and in total at the end. Runs only on rank 0."""
 
     def __init__(self, first_window: TokenTable, order: BatchOrder) -> None:
         self._first_window = first_window

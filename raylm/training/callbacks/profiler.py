@@ -45,5 +45,5 @@ class Profiler(Callback):
                 profile.export_chrome_trace(trace.name)
                 copy_file(Path(trace.name), target)
             logger.info("Saved a profiler trace: %s", target)
-        except Exception as error:  # a trace isn't worth the steps since the last checkpoint
+        except Exception as error:  # a failed trace shouldn't end the run
             logger.warning("The profiler trace couldn't be saved: %s", error)

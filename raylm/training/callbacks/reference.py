@@ -96,7 +96,7 @@ def _join(tables: list[pa.Table]) -> pa.Table:
 
 
 def _load(cache: Cache) -> pa.Table:
-    """Returns the rows of all files in a cache, except those that are damaged."""
+    """Returns the rows in a cache, skipping damaged files."""
     try:
         names = cache.list_names()
     except OSError as error:

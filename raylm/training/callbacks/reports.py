@@ -27,7 +27,7 @@ class Reports(Callback):
         self._saved_step: int | None = None
 
     def start(self, run: Run) -> None:
-        """Excludes the checkpoint that the workers start from, which is not new."""
+        """Notes the checkpoint that the workers start from, so that it isn't reported as new."""
         self._saved_step = run.job.run_dir.read_saved_step()
 
     def after_step(self, run: Run, result: StepResult) -> None:
@@ -39,8 +39,7 @@ class Reports(Callback):
             self._next_step = run.strategy.broadcast(run.step + interval)
 
     def send(self, run: Run) -> None:
-        """Reports a new complete checkpoint with the metrics of its step, or else the newest value of each metric. All
-        ranks must call it."""
+        """Reports the latest metrics, or a new complete checkpoint with its step's metrics. All ranks must call it."""
         if run.strategy.rank:
             self._report({}, None)
             return
@@ -54,5 +53,5 @@ class Reports(Callback):
 
 
 def _select_numbers(metrics: Mapping[str, object]) -> dict[str, float]:
-    """Returns the metrics that are numbers. The callbacks of users can log other values."""
+    """Returns the metrics that are numbers. Users' callbacks can log other values."""
     return {name: value for name, value in metrics.items() if isinstance(value, int | float)}

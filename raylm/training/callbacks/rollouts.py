@@ -1,7 +1,7 @@
 """Connects the training loop to the vLLM engines (raylm/rollouts/).
 
 RolloutEvaluation starts the engines, publishes weights for them, and measures the rewards on `data.eval`.
-Rollouts is online RL: the micro-batches of each step are rollouts of the model itself.
+Rollouts extends it for online RL, where each step trains on the model's own rollouts.
 """
 
 import logging
@@ -38,7 +38,7 @@ _POLL_S = 1.0
 _NUM_SAMPLES = 10
 _NUM_JUDGED_STEPS = 3
 _MAX_LOGP_DIFFERENCE = 0.2
-"""Difference between trainer and engine in nats per token above which a warning is logged. bf16 alone gives 0.04."""
+"""Warn if the trainer and the engine differ by more than this many nats per token. bf16 alone gives 0.04."""
 
 
 T = TypeVar("T")
@@ -52,7 +52,7 @@ class RolloutEvaluation(Callback):
 
     Args:
         start: Starts the engines. None except on rank 0.
-        num_ahead: Number of generation batches that are generated in advance.
+        num_ahead: How many generation batches are prepared in advance.
     """
 
     def __init__(self, start: "Callable[[], RolloutCollector] | None", num_ahead: int = 0) -> None:
@@ -108,7 +108,7 @@ class RolloutEvaluation(Callback):
         self._folders.close()
 
     def _publish_weights(self, run: Run) -> PolicyWeights:
-        """Writes the trainable weights for the engines, unless it has done so in this step. All ranks must call it."""
+        """Writes the trainable weights for the engines, unless they're already current. All ranks must call it."""
         if self._weights is None or self._weights.step != run.step:
             state = run.strategy.collect_ranges()
             ranges = {name: state[name] for name in state if name.startswith("model/")}
@@ -146,7 +146,7 @@ class RolloutEvaluation(Callback):
                 result = pending.result()
             except UnscoredError as error:
                 result = error
-            except DataError as error:  # of a later window of prompts
+            except DataError as error:  # raised by a later window of prompts
                 result = LateDataError(*error.args)
         result = run.strategy.broadcast(result)
         if isinstance(result, UnscoredError | LateDataError):  # on all ranks, so that they can write a checkpoint
@@ -181,7 +181,7 @@ class Rollouts(RolloutEvaluation):
             set_rollouts_aside(run.job.run_dir.rollouts, run.step)
 
     def before_step(self, run: Run) -> None:
-        """Waits for the generation batch of the step, starts later ones, and sets `run.micro_batches`."""
+        """Waits for this step's rollouts, starts generating for later steps, and sets `run.micro_batches`."""
         steps_per_generation = self._config.steps_per_generation
         index = run.step // steps_per_generation
         if index != self._generation_index:
@@ -241,6 +241,6 @@ class Rollouts(RolloutEvaluation):
                 logger.warning("up to step %d: %s", run.step, advice)
 
     def _start_generation(self, run: Run, index: int) -> Future[pa.Table]:
-        """Starts to generate a generation batch. All ranks must call it, because all publish weights."""
+        """Starts generating a batch of rollouts. All ranks must call it, because they all publish weights."""
         weights = self._publish_weights(run)
         return self._submit(lambda collector: collector.collect(index, weights))

@@ -85,7 +85,7 @@ class StopRequests(Callback):
         reason = find_stop_reason(run.job.run_dir.path, run.job.deadline)
         if reason == REQUESTED and run.job.is_trial:
             run.needs_backup = True
-            reason = None  # `save` stops it, after any evaluation for this step's report
+            reason = None  # `save` stops the trial later, so that this step's report includes any evaluation
         if reason:
             run.stop(reason)
         is_preempted = not self._has_saved and self._node_goes_away()

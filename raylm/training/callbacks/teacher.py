@@ -39,7 +39,7 @@ class Teacher(Callback):
             objective.teacher = self
 
     def before_step(self, run: Run) -> None:
-        """For policy gradients, adds the teacher's log-probabilities to the rollouts: it is the reference model."""
+        """For policy gradients, adds the teacher's log-probabilities to the rollouts as their reference."""
         objective = run.strategy.module.objective
         if isinstance(objective, DistillObjective):
             return
@@ -61,8 +61,7 @@ class Teacher(Callback):
 
     @contextmanager
     def compute_states(self, batch: PackedBatch) -> Iterator[tuple[Tensor, OutputLayer]]:
-        """Yields the teacher's last hidden states (see Objective), and its output layer without the tokens
-        that the model lacks."""
+        """Yields the teacher's last hidden states (see Objective) and output layer, cut to the student's vocabulary."""
         module = self._teacher.module
         with torch.no_grad(), module.override_objective(lambda model, hidden, batch: hidden):
             hidden = module(batch)
@@ -75,9 +74,9 @@ class Teacher(Callback):
 
 
 def _count_shared_tokens(model: ModelConfig, teacher: ModelConfig) -> int | None:
-    """Returns the number of the model's tokens if the teacher has more, else None.
+    """Returns the student's vocabulary size if the teacher's is larger, or else None.
 
-    The model's embedding can have padding at the ids of the additional tokens. It must not learn to generate them.
+    The student's embedding may have padding rows at the teacher's extra token ids. It must not learn to generate them.
     """
     num_tokens: int = max(locate_tokenizer(model).load().get_vocab().values()) + 1
     has_more = max(locate_tokenizer(teacher).load().get_vocab().values()) >= num_tokens

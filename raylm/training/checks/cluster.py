@@ -59,7 +59,7 @@ def check_trial_nodes(configs: Sequence[TrainConfig], resources: Resources, scra
 
 
 def _find_hosts(config: TrainConfig, resources: Resources) -> dict[str, str]:
-    """Returns the other nodes on which the run's processes may be placed: their host names by id."""
+    """Returns the host names, by node id, of the other nodes that may run this run's processes."""
     nodes = list_nodes()
     used = {node.id for node in config.cluster.placement.select(nodes) if node.count_slots(resources.per_worker)}
     for demand in list_rollout_demands(config, resources):
@@ -126,11 +126,11 @@ def check_nodes(config: TrainConfig, hosts: Mapping[str, str]) -> None:
 
 
 def find_missing(files: Sequence[str], hosts: Mapping[str, str], mode: int = os.R_OK) -> dict[str, list[str]]:
-    """Returns the files that some nodes cannot read, with the names of these nodes.
+    """Returns the files that some nodes can't read, each with those nodes' host names.
 
     Args:
-        hosts: Name of each node by id.
-        mode: os.W_OK if they must be able to write them.
+        hosts: Host names by node id.
+        mode: Pass os.W_OK to check write access instead.
     """
     missing = call_on_nodes(hosts, lambda: [file for file in files if not os.access(file, mode)])
     names = {file: sorted(hosts[node] for node, absent in missing.items() if file in absent) for file in files}

@@ -29,7 +29,7 @@ from raylm.utils.formatting import format_count, format_gib
 
 @dataclass(frozen=True, slots=True)
 class DiskNeed:
-    """How much a folder grows during training, and by the end of the export. `setting` moves the folder."""
+    """How much a folder grows during training, and by the end of the export. `setting` controls its location."""
 
     name: str
     folder: Path
@@ -40,7 +40,7 @@ class DiskNeed:
 
 @dataclass(frozen=True, slots=True)
 class DiskShortage:
-    """A disk that will fill up, or that only might."""
+    """A disk that will fill up, or that might if `is_certain` is false."""
 
     error: RunDirError
     is_certain: bool
@@ -86,7 +86,7 @@ def find_disk_shortage(
 def find_joint_shortage(
     configs: Sequence[TrainConfig], certain: Sequence[DiskNeed], possible: Sequence[DiskNeed], advice: str
 ) -> DiskShortage | None:
-    """Like `find_disk_shortage`, for runs on the same nodes that need their downloads and a range of space."""
+    """Like `find_disk_shortage`, but for runs that share nodes. Adds their downloads to the given disk needs."""
 
     def check_node() -> DiskShortage | None:
         downloads = dict.fromkeys(need for config in configs for need in _list_downloads(config))
@@ -141,8 +141,10 @@ def plan_checkpoints(
     only_certain: bool = False,
     min_step_s: float = 0.0,
 ) -> DiskNeed:
-    """Returns the most space that a run's checkpoints can take, or the least with `only_certain`. Old ones are only
-    deleted once a new one is complete, but an overwritten run's are deleted first."""
+    """Returns the most space that a run's checkpoints can take, or the least with `only_certain`.
+
+    An old checkpoint is deleted only once a new one is complete. Overwriting a run deletes its checkpoints up front.
+    """
     checkpoint = config.checkpoint
     resumed = list_checkpoints(root) if config.training.resume else []
     first_step = max(map(parse_checkpoint_step, resumed), default=0)
@@ -150,7 +152,7 @@ def plan_checkpoints(
     steps_left = max(0, last_step - first_step) if last_step else math.inf
     num_kept = keep_last or math.inf  # the best checkpoint may be among them
     num_certain = _count_certain_saves(config, first_step, last_step)
-    if last_step and _has_timed_save(config, steps_left - 1, min_step_s):  # later ones depend on the disk's speed
+    if last_step and _has_timed_save(config, steps_left - 1, min_step_s):  # more saves depend on the disk's speed
         num_certain = 2
     if only_certain:
         num_saves = num_certain
@@ -172,7 +174,7 @@ def plan_checkpoints(
 
 
 def _count_certain_saves(config: TrainConfig, first_step: int, last_step: int | None) -> float:
-    """Returns how many checkpoints are saved at least, whatever the run's speed and scores. The last step has one."""
+    """Returns the fewest checkpoints that a run saves, whatever its speed and scores. The last step is always saved."""
     training = config.training
     checkpoint = config.checkpoint
     if training.early_stopping_patience or training.max_time_s:
@@ -193,7 +195,7 @@ def _has_timed_save(config: TrainConfig, num_steps: float, step_s: float) -> boo
 
 
 def _count_improvements(config: TrainConfig, first_step: int, last_step: int | None) -> float:
-    """Returns how many unscheduled checkpoints are saved at most because they're the best so far."""
+    """Returns the most extra checkpoints that a run can save for reaching a new best score."""
     if not config.saves_best_evaluation:
         return math.inf if config.exports_best else 0
     training = config.training
@@ -209,7 +211,7 @@ def _count_improvements(config: TrainConfig, first_step: int, last_step: int | N
 def _count_intervals(
     config: TrainConfig, steps: int | None, per_epoch: int | None, first_step: int, last_step: int | None
 ) -> float:
-    """Returns how many intervals end in the remaining steps at most, which is infinite if it's unknown."""
+    """Returns the most intervals that can end in the remaining steps, or infinity if that's unknown."""
     if steps and last_step:
         return max(0, math.ceil(last_step / steps) - first_step // steps)
     if per_epoch and config.training.epoch_limit:
@@ -218,7 +220,7 @@ def _count_intervals(
 
 
 def _list_downloads(config: TrainConfig) -> Iterator[DiskNeed]:
-    """Yields the weights that this node's caches lack."""
+    """Yields the disk space for each model whose weights this node still has to download."""
     models = [(config.model.path, config.model.revision), (config.objective.teacher, config.objective.teacher_revision)]
     for model, revision in dict.fromkeys(models):
         if not model or Path(model).exists():

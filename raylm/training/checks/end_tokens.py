@@ -33,15 +33,15 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 _MAX_DISTANCE = 0.1
-"""Distance between two embeddings, as a fraction of the norm, up to which they count as copies (a cosine of 0.995). For
-`<|im_end|>`, it is 0.014 in SmolLM2-135M, and 0.136 in its Instruct model."""
+"""Embeddings count as copies if their distance is at most this fraction of the norm (a cosine of 0.995). For
+`<|im_end|>`, the distance is 0.014 in SmolLM2-135M, and 0.136 in its Instruct model."""
 _MAX_NEIGHBORS = 512
 """Number of embeddings to compare with the end tokens' embeddings."""
 _MAX_FILES = 32
 """Maximum number of files whose first rows are read to find out whether they are plain text."""
 _HEADS = ("lm_head.weight", "embed_out.weight", "output.weight")
 _EMBEDDINGS = ("embed_tokens.weight", "wte.weight", "word_embeddings.weight", "embeddings.weight", "embed_in.weight")
-"""Ends of the names in the files, which can differ from the names of the modules."""
+"""Suffixes of the tensor names in weight files, which can differ from the module names."""
 
 
 def read_declared_end_ids(
@@ -69,10 +69,10 @@ def find_learned_end_ids(
 ) -> set[int]:
     """Returns the tokens a model already uses to end completions.
 
-    The end of the template counts only if the model declares it, because some base models (Qwen) have a chat template.
+    The template's end token counts only if the model declares it, because some base models (Qwen) have a chat template.
 
     Args:
-        tokenizer: With the model's own template.
+        tokenizer: Must have the model's own chat template.
     """
     declared = read_declared_end_ids(model, model_config, tokenizer)
     in_template = tokenizer.convert_tokens_to_ids(find_end_tokens(tokenizer, model.path))
@@ -84,8 +84,8 @@ def warn_about_untrained_end_tokens(
 ) -> None:
     """Warns if an end token's output embedding has near duplicates and the run doesn't train it.
 
-    Reads only embeddings of tokens that are not text. Downloads no weights: if this machine has none, warns about
-    the end tokens that the model does not declare.
+    Reads only the embeddings of added and unused tokens, and downloads no weights. If this machine has no weights, it
+    warns about any end token that the model doesn't declare.
     """
     if config.objective.spec.scores or not (config.method.merges or config.training.freeze):
         return
@@ -142,8 +142,11 @@ def _select_untrained_tokens(
 
 
 def _select_ends_in_data(end_ids: list[int], dataset: FileDataset) -> list[int]:
-    """Returns the end tokens of templates that the training rows can contain. Plain text ends with the tokenizer's own
-    end token, unless it is a rendered conversation. Remote files and many files count as conversations."""
+    """Returns the template end tokens that can occur in the training rows.
+
+    Plain text ends with the tokenizer's own end token, unless it's a rendered conversation. If the files are remote or
+    too many to inspect, they're assumed to hold conversations.
+    """
     files = dataset.files
     tokenizer = dataset.tokenizer
     if len(files) > _MAX_FILES or any(get_scheme(file.path) for file in files):
@@ -161,7 +164,7 @@ def _select_ends_in_data(end_ids: list[int], dataset: FileDataset) -> list[int]:
 
 
 def _has_copy(embeddings: Tensor, index: int) -> bool:
-    """Returns whether another of the embeddings, (tokens, hidden_size), is almost equal to the one at `index`."""
+    """Returns whether row `index` of the embeddings, (tokens, hidden_size), has a near duplicate."""
     distances = (embeddings - embeddings[index]).norm(dim=1)
     limit = _MAX_DISTANCE * embeddings[index].norm() + 1e-6  # weight decay has made some unused embeddings zero
     return int((distances <= limit).sum()) > 1

@@ -65,7 +65,7 @@ def check_method(config: TrainConfig, model_config: "PretrainedConfig") -> None:
         _check_expert_adapters(config, model)
     if has_patterns:
         trainable = [(name, parameter) for name, parameter in model.named_parameters() if parameter.requires_grad]
-        build_optimizer(trainable, config.optimizer)  # raises for patterns of learning rates that match nothing
+        build_optimizer(trainable, config.optimizer)  # raises if a learning rate pattern matches nothing
 
 
 def check_compiler() -> None:

@@ -41,7 +41,7 @@ def check_models(config: TrainConfig) -> "PretrainedConfig":
     check_method(config, model_config)
     check_image_options(config.model)
     if config.rollout and config.model.rope:
-        build_rope_overrides(model_config)  # raises ConfigError if the engines cannot have the same positions
+        build_rope_overrides(model_config)  # raises ConfigError if the engines can't use the same RoPE scaling
     return model_config
 
 
@@ -62,7 +62,7 @@ def check_embedding(
 ) -> None:
     """Raises ModelError if the data can contain a token that's missing from model `name`'s embedding.
 
-    Control tokens count only if the data can contain them: Gemma 3 1B has one for images, which it never uses.
+    Control tokens count only if the data can contain them: Gemma 3 1B has an image token that it never uses.
     """
     vocab_size = model_config.get_text_config().vocab_size
     control = {str(token) for token in tokenizer.added_tokens_decoder.values() if token.special}

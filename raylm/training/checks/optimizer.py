@@ -1,8 +1,8 @@
 """Tries out a user's optimizer on toy weights, before the model loads.
 
-A run does more to an optimizer than a plain loop does: it drops the constructor's state, saves only `state[parameter]`,
-and may freeze weights or update a few at a time. None of that raises an error in an optimizer that relies on something
-else, so each one is rehearsed here, with the run's own code, and must give the plain loop's weights.
+Unlike a plain loop, a run drops the state that an optimizer's constructor creates, saves only `state[parameter]`, and
+may freeze weights or update a few at a time. An optimizer that can't handle this would fail without an error. So each
+case is rehearsed here with the run's own code, and must produce the same weights as a plain loop.
 """
 
 import logging
@@ -89,7 +89,7 @@ def _refuse(config: TrainConfig, problem: str, remedy: str) -> Iterator[None]:
 
 
 class _MismatchError(Exception):
-    """What a rehearsal has found."""
+    """A problem that a rehearsal found in the optimizer."""
 
 
 def _get_name(config: TrainConfig) -> str:
@@ -110,7 +110,10 @@ def _check_kind(config: TrainConfig, optimizer: object) -> None:
 
 
 def _check_state(optimizer: torch.optim.Optimizer, before: Mapping[str, object]) -> None:
-    """State elsewhere may only matter after hundreds of steps, so toy steps alone can't rule it out."""
+    """Raises _MismatchError if the optimizer keeps state that a checkpoint wouldn't save.
+
+    Such state may matter only after hundreds of steps, so comparing a few toy steps wouldn't reveal it.
+    """
     for name, value in _describe_attributes(optimizer).items():
         if value != before.get(name):
             raise _MismatchError(f"step() changes {name}")

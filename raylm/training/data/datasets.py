@@ -1,7 +1,7 @@
 """Prepares a run's data: splits it into windows, tokenizes the first window, and reads the validation set.
 
-Most runs estimate their length from the first window, and start right away. The others (see `estimate_order`) read all
-windows once, which fills the cache. Their counts are stored with the run for when it resumes.
+Most runs estimate their length from the first window, and start right away. Other runs (see `estimate_order`) read all
+windows once, which fills the cache. They store the counts, so that resuming doesn't read the windows again.
 """
 
 import hashlib
@@ -64,7 +64,7 @@ class PreparedData:
     table: TokenTable
     """The first window, without the evaluation rows."""
     report: DataReport
-    """Counts of the windows that were read."""
+    """Row and token counts for the windows that were read."""
     held_out: HeldOutRows | None = None
     """With `data.eval_ratio`, the rows that no window may train on."""
     counts: tuple[list[int], ...] = ()
@@ -72,7 +72,7 @@ class PreparedData:
     digests: tuple[str, ...] = ()
     """If several windows were read, the digest of each one's tokens."""
     evaluation: TokenTable | None = None
-    """The validation rows. Each of their datasets is one validation set."""
+    """The validation rows. Each source dataset is a separate validation set."""
     prompts: TokenTable | None = None
     """The prompts of the evaluation rows, if the run generates rollouts for them."""
 
@@ -102,7 +102,7 @@ class PreparedData:
 
     @property
     def workload(self) -> Workload:
-        """What the run's memory is planned for."""
+        """The data and batch order that the memory planner uses."""
         return Workload(self.table, self.order, is_complete=len(self.dataset.windows) == 1)
 
     @property
@@ -147,9 +147,9 @@ def prepare_data(
     """Tokenizes the data that a run needs to start, with Ray Data (data/streaming/pipeline.py).
 
     Args:
-        folder: For the rejected rows and other reports.
-        scratch: For copies of rows that are not cached. It must exist until the run ends.
-        run: Where an earlier attempt may have stored its counts of the windows.
+        folder: Where the rejected rows and other reports are written.
+        scratch: A folder for copies of uncached rows. It must exist until the run ends.
+        run: The run directory, which may have an earlier attempt's window counts.
         always_on_ray: Whether Ray Data tokenizes the training rows even if there are few.
 
     Raises:
@@ -239,7 +239,7 @@ def open_reader(
 def select_training_rows(
     config: TrainConfig, table: TokenTable, report: DataReport, held_out: HeldOutRows | None
 ) -> tuple[TokenTable, DataReport]:
-    """Returns the sequences of a window that are trained on, and its report with the number of held-out rows."""
+    """Returns a window's training sequences, and its report updated with the number of held-out rows."""
     if held_out is not None and (is_held_out := held_out.find(table)).any():
         report = replace(report, for_evaluation=len(np.unique(table.rows[is_held_out])))
         table = table.take(~is_held_out)
@@ -290,8 +290,8 @@ def _report_missing_validation_set(config: TrainConfig) -> None:
 def _write_held_out(
     config: TrainConfig, data: PreparedData, held_out: HeldOutRows, table: TokenTable, file: Path
 ) -> None:
-    """Saves the evaluated rows as text, so that any model can be scored on them. If there are many, it keeps those
-    with the lowest hashes."""
+    """Saves the evaluated rows as text, so that any model can be scored on them. If there are too many, it keeps the
+    rows with the lowest hashes."""
     keys, first_sequences = np.unique(table.row_keys, return_index=True)
     order = np.argsort(held_out.get_hashes(table)[first_sequences], kind="stable")
     source = data.dataset.piece_source
@@ -353,7 +353,7 @@ def make_prompt_options(resolved: ResolvedRun) -> PromptOptions:
 
 
 def _check_prompts(config: TrainConfig, table: TokenTable) -> None:
-    """Raises ConfigError if a table has prompts, and they lack an argument of a reward function."""
+    """Raises ConfigError if the table's prompts lack a column that a reward function needs."""
     if config.rollout and len(table.lengths) and "row" in table.stored.column_names:
         from raylm.rollouts.checks import check_reward_arguments
 
@@ -369,7 +369,7 @@ def _tokenize_evaluation(resolved: ResolvedRun, folder: Path, *, as_prompts: boo
 
 
 def _read_evaluation(resolved: ResolvedRun, folder: Path, data: PreparedData) -> PreparedData:
-    """Adds the rows of `data.eval`. Warns of those that are also training rows of the first window."""
+    """Adds the rows of `data.eval`. Warns if any of them are also in the first training window."""
     config = resolved.config
     if not resolved.eval_files:
         return data
@@ -398,7 +398,7 @@ def _warn_about_overlap(config: TrainConfig, evaluation: TokenTable, training: T
             "sequences": np.isin(evaluation.digests, training.digests),
             "blocks of text": np.isin(eval_blocks, train_blocks),  # a page's tokens depend on its container
         }
-    else:  # a labeled completion is stored with the completion of another row, so its copies differ
+    else:  # a labeled completion is stored with another row's completion, so only the prompts can be compared
         copies = {"prompts": np.isin(evaluation.prompts, training.prompts)}
     unit = max(copies, key=lambda unit: copies[unit].sum())
     if copies[unit].any():

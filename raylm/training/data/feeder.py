@@ -44,16 +44,16 @@ logger = logging.getLogger(__name__)
 _NUM_KEPT = 3
 """Number of windows that the feeder keeps: the current one, the next one, and one for ranks that are behind."""
 _MAX_CALLS = 256
-"""Number of workers that can wait for a window at once. Others wait in the queue of the actor."""
+"""Number of window requests that the feeder handles at once. Any more wait in the actor's queue."""
 _MAX_RETRIES = 3
 _SAMPLING_TOLERANCE = 3
-"""In standard deviations, so that a dataset just within `data.max_bad_ratio` isn't stopped midway by chance."""
+"""Standard deviations of slack for `data.max_bad_ratio`, so that chance doesn't stop a run that's just within it."""
 _SKIP_ROW = "Set data.on_bad_row=quarantine to skip it. A changed file needs a new run."
 
 
 @contextmanager
 def feed_workers(job: WorkerJob, data: PreparedData) -> Iterator[WorkerData]:
-    """Yields the workers' data. If it has more than one window, a feeder streams the others until the block ends."""
+    """Yields the workers' data. A feeder streams any windows after the first until the block ends."""
     with ExitStack() as stack:
         if not data.is_fully_read:  # even after an error, whose message may point to the rejected rows
             stack.callback(lambda: data.write_summary(job.run_dir, collect_reports(job.run_dir, data.report)))
@@ -114,7 +114,7 @@ class WindowChecker:
         return table
 
     def _warn(self, number: int, report: DataReport) -> None:
-        """Logs what no earlier window has shown."""
+        """Warns about a window's problems, without repeating earlier warnings."""
         omitted = {part: count for part, count in report.omitted.items() if part not in self._reported_parts}
         self._reported_parts.update(omitted)
         replace(report, omitted=omitted).warn_about_omitted(f"data.train, window {number + 1}")
@@ -141,8 +141,10 @@ class WindowChecker:
         self._reports[number] = DataReport.from_summary(report.summarize())  # without the rejected rows
 
     def _check_unchanged(self, number: int, digest: str) -> None:
-        """Raises DataError if a window had other tokens when the run first used or counted it. Its text is the same,
-        but its images may not be."""
+        """Raises DataError if a window's tokens have changed since the run first used or counted it.
+
+        The text is known to be the same, but an image may have changed.
+        """
         file = self._job.run_dir.windows / f"{number:06d}.sha256"
         earlier = [*self._job.digests[number : number + 1], *([file.read_text()] if file.is_file() else [])]
         if any(other != digest for other in earlier):
@@ -154,7 +156,7 @@ class WindowChecker:
             write_atomically(file, digest)
 
     def _check_total(self, total: DataReport, number: int) -> None:
-        """Checks the counts up to a window.
+        """Checks the combined counts of all windows up to `number`.
 
         Warns once if a dataset drops many tokens.
 
@@ -177,7 +179,7 @@ class WindowChecker:
 class Feeder:
     """An actor that prepares one window at a time while staying responsive to all workers.
 
-    It gets its job with each call, because Ray may lose large arguments of a constructor before a restart.
+    Each call passes the job, because Ray may have lost large constructor arguments by the time it restarts an actor.
     """
 
     def __init__(self) -> None:
@@ -234,7 +236,7 @@ def run_feeder(job: WorkerJob, data: PreparedData) -> Iterator[FetchWindow]:
 
 
 def _fetch_window(feeder: "ActorHandle", job: "list[ObjectRef[FeederJob]]", number: int) -> TokenTable:
-    """Returns a window from the feeder. Raises DataError, and errors of Ray if the feeder is lost repeatedly."""
+    """Returns a window from the feeder. Raises DataError, or a Ray error if the feeder is lost repeatedly."""
     import ray
 
     def fetch() -> TokenTable:
@@ -262,6 +264,6 @@ def collect_reports(run: RunDir, first_report: DataReport) -> DataReport:
 
 
 def _read_reports(folder: Path) -> dict[int, DataReport]:
-    """Returns the stored counts of windows by their number."""
+    """Returns the stored reports by window number."""
     paths = sorted(folder.glob("[0-9]*.json"))
     return {int(path.stem): DataReport.from_summary(json.loads(path.read_text())) for path in paths}

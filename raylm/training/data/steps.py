@@ -25,15 +25,15 @@ MIN_STEPS = 200
 """Epochs are added until a run has this many steps."""
 _MIN_STEPS_PER_EPOCH = 75
 _BATCH_PER_ROOT = 0.54
-"""Times the square root of the examples: about 128 for 50,000, and 512 for a million."""
+"""The batch size is this times the square root of the example count: about 128 for 50,000, and 512 for a million."""
 _MAX_STEP_TOKENS = 500_000
 _MAX_EPOCHS = 5
-"""With more, a model would mostly memorize a tiny dataset."""
+"""With more epochs, a model would mostly memorize a tiny dataset."""
 _MAX_PREFERENCE_EPOCHS = 2
 """Preference objectives overfit sooner."""
 _ONLINE_PROMPTS = 8
 _MIN_ONLINE_STEPS = 100
-"""There's no limit on epochs, because a repeated prompt gets new rollouts."""
+"""Online runs have no limit on epochs, because a repeated prompt gets new rollouts."""
 _SETTINGS = ("global_batch_size", "num_epochs", "micro_batch_tokens")
 _FEW_STEPS_PER_EPOCH = 10
 _FEW_STEPS = 50
@@ -41,7 +41,7 @@ _FEW_STEPS = 50
 _FEW_TOKENS = 32
 _FEW_EXAMPLES = 100
 _SAFETY_FACTOR = 2
-"""`max_steps` is sure to end a run if its epochs seem to have this many times more steps."""
+"""If a run's epochs are estimated at this many times `max_steps`, it's safe to assume that `max_steps` ends the run."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,8 +50,8 @@ class Steps:
 
     Attributes:
         num_epochs: None if only `max_steps` ends the run.
-        needs_all_rows: Whether to count all windows instead of estimating from the first. Without shuffling, that one
-            isn't a fair sample, and a reference model scores all rows before the first step anyway.
+        needs_all_rows: Whether to count all windows instead of estimating from the first. Without shuffling, the
+            first isn't a fair sample. With a reference model, all rows are read before the first step anyway.
     """
 
     batch_size: int
@@ -82,7 +82,7 @@ def choose_steps(config: TrainConfig, table: TokenTable, *, scale: float = 1) ->
 
 
 def build_order(steps: Steps, count_examples: Callable[[int], float]) -> BatchOrder:
-    """Returns a run's order, given the number of examples in each epoch."""
+    """Returns a run's batch order, given the number of examples in each epoch."""
     max_epochs = steps.num_epochs or steps.max_steps or 1  # each epoch has at least one step
     steps_per_epoch = []
     num_steps = 0
@@ -104,14 +104,15 @@ def build_order(steps: Steps, count_examples: Callable[[int], float]) -> BatchOr
 
 
 def plan_order(steps: Steps, table: TokenTable, *, scale: float = 1) -> BatchOrder:
-    """Returns the order of a run on `scale` times as much data as `table`."""
+    """Returns the batch order for a run on `scale` times as much data as `table`."""
     count_examples = partial(count_epoch_examples, table.count_examples(), table.weights)
     return build_order(steps, lambda epoch: scale * count_examples(epoch))
 
 
 def estimate_order(steps: Steps, table: TokenTable, *, scale: float, num_windows: int) -> BatchOrder | None:
-    """Plans a run over several windows from the first one, or returns None if its steps must be counted. They needn't
-    be if `max_steps` ends the run long before its epochs do.
+    """Estimates a run's batch order from its first window, or returns None if all windows must be counted.
+
+    Even with `needs_all_rows`, an estimate is enough if `max_steps` ends the run long before its epochs do.
 
     Args:
         scale: How many times more examples an epoch has than `table`.

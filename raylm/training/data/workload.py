@@ -29,8 +29,8 @@ class Workload:
     """What's known about a run's data before it starts.
 
     Attributes:
-        table: The first window, or a sample. In online training, it has prompts.
-        is_complete: Whether that's all of the data.
+        table: The first window, or a sample. In online training, its rows are prompts.
+        is_complete: Whether `table` is all of the data.
     """
 
     table: TokenTable
@@ -38,7 +38,7 @@ class Workload:
     is_complete: bool
 
     def find_longest(self, config: TrainConfig) -> int:
-        """Returns the tokens in the longest sequence or pair. Unread rows and rollouts may be as long as is allowed."""
+        """Returns the length of the longest sequence or pair. Assumes that unread rows and rollouts reach the limit."""
         limit = config.sequences_per_example * config.max_seq_len
         if self.is_complete and not config.objective.is_online:
             return min(limit, int(self.table.lengths.max(initial=1)))
@@ -73,7 +73,7 @@ class Workload:
         return self._count_max_tokens(config, num_examples) > self.count_micro_batch_tokens(config)
 
     def _count_max_tokens(self, config: TrainConfig, num_examples: int) -> int:
-        """Returns a bound on the tokens of some examples, each of which can have several sequences."""
+        """Returns the most tokens that `num_examples` examples can have. An example can have several sequences."""
         num_sequences = int(np.diff(self.table.example_starts).max(initial=1))
         if config.rollout and config.objective.is_online:
             num_sequences = config.rollout.num_generations

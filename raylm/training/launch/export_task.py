@@ -75,7 +75,7 @@ def choose_export_node(
     Nodes that can't run a worker, such as the head, are the last resort.
 
     Args:
-        lost: Nodes on which an export was lost.
+        lost: Nodes where an earlier try at this export died.
     """
     worker_nodes = [node for node in placement.select(nodes) if node.resources.get("CPU")]
 
@@ -119,8 +119,8 @@ def _export_on_cluster(config: TrainConfig, run: RunDir, checkpoint: AnyPath, no
         except exceptions.OutOfMemoryError as error:
             raise explain_in_phase(error, phase=Phase.EXPORTING, where="the export") from None
         except (KeyboardInterrupt, SystemExit):
-            # It must not keep writing into an unlocked run directory. Not in `finally`: Ray can abort this process
-            # if a task is canceled just as it completes.
+            # The task must not keep writing into an unlocked run directory. This isn't in `finally`, because Ray can
+            # abort this process if a task is canceled just as it completes.
             ray.cancel(task, force=True)
             raise
 

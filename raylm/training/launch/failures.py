@@ -38,8 +38,8 @@ _PEER_OR_DEVICE = re.compile(
     r"|ECC error|unspecified launch failure|device.* (?:lost|unavailable)",
     re.I,
 )
-"""Words in a RuntimeError of torch after a lost process, connection or device. Other errors would occur again, such as
-wrong shapes, tensors on different devices, or a GPU for which there are no kernels."""
+"""Matches PyTorch's RuntimeErrors about a lost process, connection or device. Its other errors would recur after a
+restart, such as wrong shapes, tensors on different devices, or a GPU without kernels."""
 
 
 @contextmanager
@@ -92,7 +92,7 @@ def is_crash(error: Exception) -> bool:
 
 
 def find_first_step_crash(errors: Mapping[int, Exception], run: RunDir) -> Exception | None:
-    """Returns the cause of the ranks' concurrent errors if it's a crash before the attempt's first step."""
+    """Returns the error behind the ranks' failures if they crashed before the attempt's first step, or else None."""
     if run.stepped.is_file() or not all(map(is_crash, errors.values())):
         return None
     for rank, error in errors.items():
@@ -139,7 +139,7 @@ def describe_lost_worker(error: Exception) -> str:
         return _VANISHED
     if peer := re.search(r"gloo.* \[([^]]+)\]:\d+", text):
         return f"the connection to {peer[1]} was lost"
-    reason = re.search(r"^.*\b(died|dead|unavailable)\b.*$", text, re.M)  # between details of the worker
+    reason = re.search(r"^.*\b(died|dead|unavailable)\b.*$", text, re.M)  # skips Ray's details on the worker
     return (reason[0] if reason else first_line(error)).strip().rstrip(".")
 
 

@@ -68,7 +68,7 @@ class Receiver:
         return {name: (self._path / name).read_bytes() for name in _REQUESTS if (self._path / name).is_file()}
 
     def read(self, name: str) -> bytes:
-        """Returns the content of a file, or nothing if it does not exist."""
+        """Returns a file's content, or empty bytes if it doesn't exist."""
         file = self._path / name
         return file.read_bytes() if file.is_file() else b""
 
@@ -95,8 +95,10 @@ def create_working_copy(run: RunDir) -> None:
 
 @contextmanager
 def send_small_files(run: RunDir, driver: "ActorHandle") -> Iterator[Callable[[], None]]:
-    """Sends changes to this node's small files to the driver until the block ends. Yields a function that returns once
-    they are in object storage."""
+    """Sends changes to this node's small files to the driver until the block ends.
+
+    Yields a function that blocks until the changes so far are in object storage.
+    """
     import ray
 
     create_working_copy(run)

@@ -1,7 +1,7 @@
 """Launches the worker function with a plain call, which saves starting Ray and importing PyTorch three times.
 
 A worker seeds its process's random generators and ends the process if a step hangs, so this is only for processes that
-raylm owns: the command line's, and a sweep's actors.
+raylm owns: the `raylm` command and a sweep's actors.
 """
 
 from functools import partial
@@ -61,5 +61,5 @@ def train_in_process(job: WorkerJob, data: WorkerData) -> WorkerResult:
             host_share=host_share,
             store_history=store_history,
         )
-    release_freed_memory()  # or the export's memory would come on top of it
+    release_freed_memory()  # otherwise, the export's memory would come on top of training's
     return result

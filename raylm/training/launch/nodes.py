@@ -30,9 +30,9 @@ from raylm.utils.formatting import format_count
 
 _CONNECT_S = 20
 _SHARED_FOLDER_DELAY_S = 90.0
-"""Maximum time until a file of another node appears: network file systems cache the content of folders."""
+"""How long to wait for a file that another node wrote. Network file systems cache folder listings."""
 _PORTS: list[socket.socket] = []
-"""Sockets of `open_port`."""
+"""Keeps the sockets from `open_port` open."""
 
 
 def find_resources(config: TrainConfig) -> Resources:
@@ -47,7 +47,7 @@ def find_resources(config: TrainConfig) -> Resources:
     nodes = list_nodes()
     resources = replace(plan_resources(config, nodes, _list_free_nodes(nodes)), threads=threads)
     if uses_local_ray() and config.cluster.cpus_per_worker is None:
-        # Its threads still use all cores. A worker that reserved them would make a concurrent run wait.
+        # The worker's threads still use all cores, but reserving them would make a concurrent run wait.
         resources = replace(resources, cpus_per_worker=1)
     return resources
 
@@ -56,8 +56,8 @@ def plan_resources(config: TrainConfig, nodes: Sequence[Node], free_nodes: Seque
     """Plans the workers' resources on the selected nodes, leaving one cluster CPU free for data loading.
 
     Args:
-        free_nodes: What other programs have left of the nodes (default: everything). Workers share these CPUs, since a
-            server never releases its own.
+        free_nodes: The nodes with only their unreserved resources (default: `nodes`). Workers divide up these CPUs,
+            because a running server never releases the CPUs it holds.
 
     Raises:
         ClusterError: There is no space for the minimum number of workers, or for engines and reward sources. On a
@@ -84,11 +84,11 @@ def resolve_use_gpu(cluster: ClusterConfig, nodes: Sequence[Node]) -> bool:
 def divide_gpus(
     config: TrainConfig, resources: Resources, nodes: Sequence[Node], *, prefers_sharing: bool = True
 ) -> Resources:
-    """Returns the resources with half of each worker's GPU for an engine, or unchanged if the engines get their own.
+    """Returns `resources` with half of each worker's GPU given to an engine, unless the engines get their own GPUs.
 
     Args:
         prefers_sharing: Whether `num_engines=auto` shares even if there are spare GPUs. If memory then turns out to
-            be short, planning/search.py moves the engine to one of them.
+            be short, planning/search.py moves the engine to a spare GPU.
     """
     rollout = config.rollout
     if not (rollout and resources.use_gpu):
@@ -132,8 +132,8 @@ def limit_workers(placement: Placement, resources: Resources, maximum: int, num_
     """Returns the largest number of workers, up to `maximum`, that the matching nodes of the cluster can run now.
 
     Args:
-        num_running: Number of workers that the run has. Ray Train has counted the others on all nodes, so with a
-            selection, other programs may hold their resources.
+        num_running: The run's current number of workers. Ray Train counts free resources on all nodes, so the
+            selected nodes' free resources are checked here.
     """
 
     def count_workers(nodes: Sequence[Node]) -> int:
@@ -228,7 +228,7 @@ def count_cpus() -> int:
 
 
 def read_node_resources() -> dict[str, float]:
-    """Returns the resources of this node, by Ray's names."""
+    """Returns this node's resources, as a Ray resource dict."""
     import ray
 
     here = ray.get_runtime_context().get_node_id()
@@ -236,7 +236,7 @@ def read_node_resources() -> dict[str, float]:
 
 
 def choose_interface() -> None:
-    """Makes gloo and NCCL use the network interface with Ray's address of this node, unless the user has chosen one.
+    """Makes gloo and NCCL use the network interface that Ray uses on this node, unless the user has chosen one.
 
     By default, gloo uses the address of the host name, which is 127.0.1.1 on Debian and Ubuntu.
     """
@@ -266,7 +266,7 @@ def check_connections(addresses: Iterable[tuple[str, int]]) -> None:
     Without this check, the workers would wait for each other for half an hour.
 
     Raises:
-        ClusterError: This node cannot reach one of them.
+        ClusterError: This node can't reach a worker.
     """
     for address in addresses:
         try:

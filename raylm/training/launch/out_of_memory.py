@@ -10,7 +10,7 @@ from raylm.runs.metrics import Phase
 
 _GPU = re.compile(r"out of memory|CUBLAS_STATUS_ALLOC_FAILED")
 _HOST = re.compile(r".*(DefaultCPUAllocator|std::bad_alloc|Cannot allocate memory|running low on memory).*")
-"""Messages of torch, C++, the operating system and Ray. Ray ends workers before the memory of a node is full."""
+"""Matches host OOM messages from PyTorch, C++, the OS and Ray, which kills workers before a node's memory is full."""
 
 
 def explain_memory(error: Exception, *, phase: Phase, where: str) -> OutOfMemoryError | None:
@@ -41,7 +41,7 @@ def explain_memory(error: Exception, *, phase: Phase, where: str) -> OutOfMemory
 
 
 def _describe_gpu_memory(text: str) -> str:
-    """Extracts the amounts from the message of torch's CUDA allocator. Other libraries do not report them."""
+    """Describes the needed and free VRAM from PyTorch's CUDA OOM message. Other libraries don't report amounts."""
     needed = re.search(r"Tried to allocate ([\d.]+ \w+)", text)
     free = re.search(r"total capacity of ([\d.]+ \w+) of which ([\d.]+ \w+) is free", text)
     if needed and free:
@@ -50,7 +50,7 @@ def _describe_gpu_memory(text: str) -> str:
 
 
 def _describe_host_memory(line: str) -> str:
-    """Returns the amounts from the message of torch's CPU allocator and from the node of this process."""
+    """Describes how much host memory PyTorch asked for, and how much this node has free."""
     import psutil
 
     needed = re.search(r"you tried to allocate (\d+) bytes", line)

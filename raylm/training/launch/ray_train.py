@@ -62,9 +62,9 @@ if TYPE_CHECKING:
     from raylm.training.worker.data import WorkerData
 
 _SHORT_WAIT_S = 10.0
-"""Wait for resources after which the run reports it."""
+"""How long a run waits for resources before it says so."""
 _CONTROLLER_ENVIRONMENT = {"RAY_TRAIN_HEALTH_CHECK_INTERVAL_S": "0.5"}
-"""Ray Train needs one poll of the workers for the last report, and another one for their end. Its default is 2 s."""
+"""Polls faster than Ray Train's default of 2 s, because ending a run takes two polls: the last report and the exit."""
 
 
 def train_func(train_loop_config: dict[str, Any]) -> WorkerResult:
@@ -183,7 +183,7 @@ def _name_attempt(run: RunDir) -> str:
 
 
 def _find_missing_result(job: WorkerJob, result: WorkerResult) -> str | None:
-    """Returns the first result that this machine does not see, or None."""
+    """Describes the first of the workers' outputs that this machine can't see yet, or returns None."""
     newest = find_newest_checkpoint(job.run_dir.checkpoints) or job.start_from
     if newest is None or read_meta(newest).step < result.steps:
         return f"the checkpoint for step {result.steps}"
@@ -200,7 +200,7 @@ def _stop_on_non_retryable_errors(job: WorkerJob) -> "UserCallback":
 
     class StopOnNonRetryableErrors(UserCallback):
         def after_exception(self, run_context: object, worker_exceptions: dict[int, Exception]) -> None:
-            """Ray Train does not restart workers after an error that a callback raises (ControllerError)."""
+            """Raises fatal errors. Ray Train doesn't restart workers after a callback raises (ControllerError)."""
             errors = [explain_error(error, job, where=f"rank {rank}") for rank, error in worker_exceptions.items()]
             error = find_non_retryable_error(errors) or find_first_step_crash(worker_exceptions, job.run_dir)
             if error is not None:
@@ -262,7 +262,7 @@ def _configure_process_group(config: TrainConfig, resources: Resources) -> "Torc
 
     class CheckingBackend(torch_backend):
         def on_start(self, worker_group: Any, backend_config: TorchConfig) -> None:
-            """`train_func` would be too late, since it runs after the process group is created."""
+            """Runs the checks before the process group is created. In `train_func`, they'd be too late."""
             if resources.use_gpu:
                 worker_group.execute(_check_worker_gpu)
             worker_group.execute(choose_interface)
@@ -299,8 +299,8 @@ def free_placement_group(run: RunDir) -> None:
 def _select_backend(config: TrainConfig, resources: Resources) -> str:
     """Returns the backend of the process group.
 
-    GPU workers also need gloo for the norm of offloaded gradients, and to wait for rollouts: a rank that waits in NCCL
-    keeps its GPU busy, which slows down an engine that shares it.
+    GPU workers also need gloo to compute the norm of offloaded gradients, and to wait for rollouts. A rank that waits
+    in NCCL keeps its GPU busy, which slows down an engine on the same GPU.
     """
     if not resources.use_gpu:
         return "gloo"
@@ -309,8 +309,8 @@ def _select_backend(config: TrainConfig, resources: Resources) -> str:
 
 
 def _share_files(job: WorkerJob, driver: "ActorHandle | None") -> AbstractContextManager[Callable[[], None]]:
-    """Checks that this node sees the run directory. For a run in object storage, it sends its own files to the driver
-    instead.
+    """Checks that this node sees the run directory. If it doesn't and the run is in object storage, the node sends its
+    files to the driver instead.
 
     Yields:
         `store_history` for `train_worker`.

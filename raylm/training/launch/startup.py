@@ -54,7 +54,7 @@ def import_model_code(config: TrainConfig, *, owns_process: bool) -> None:
 
 
 def _unfreeze_if_needed(config: TrainConfig) -> None:
-    """Lets Python free the frozen objects at exit, which takes seconds, but only if skipping that would show.
+    """Lets Python free the frozen objects at exit, but only if needed, because it takes seconds.
 
     Files that the user's code leaves open are only flushed when they're freed. And after 3.7, Triton reports its
     remaining objects as leaks (triton-lang/triton#10283).

@@ -27,7 +27,7 @@ _MAX_NODES = 8
 
 
 def advise_settings(config: TrainConfig, workload: Workload, machines: Machines) -> Settings:
-    """Returns the first overrides that leave some memory free, else the first that fit at all, or else nothing."""
+    """Returns overrides that make the run fit, preferably with memory to spare. Empty if nothing fits."""
     tight: list[Settings] = []
     for settings, candidate in _list_fitting(config, workload, machines):
         if candidate.has_room():
@@ -39,7 +39,7 @@ def advise_settings(config: TrainConfig, workload: Workload, machines: Machines)
 def advise_after_failure(
     config: TrainConfig, workload: Workload, machines: Machines, tried: TrainConfig, *, on_host: bool
 ) -> Settings:
-    """Returns overrides that need less memory than `tried`, which has run out of it, whatever its plan said."""
+    """Returns overrides that need less memory than `tried`, which ran out of memory even if its plan said it fit."""
     fewest_tokens = max(MIN_AUTO_MICRO_BATCH_TOKENS, workload.find_longest(config))
     if workload.count_micro_batch_tokens(tried) > fewest_tokens and on_host != machines.use_gpu:
         return {"training.micro_batch_tokens": str(fewest_tokens)}
@@ -96,7 +96,7 @@ def _list_fitting(
 
 
 def _list_engine_splits(config: TrainConfig, machines: Machines) -> Iterator[Settings]:
-    """Yields no change, and then each tensor parallelism that leaves a GPU for a worker."""
+    """Yields empty overrides first, then each engine tensor-parallel size that leaves a GPU for a worker."""
     yield {}
     if config.rollout and machines.engine_gpu_bytes:
         num_heads = getattr(load_model_config(config.model).get_text_config(), "num_attention_heads", 1)
@@ -107,7 +107,7 @@ def _list_engine_splits(config: TrainConfig, machines: Machines) -> Iterator[Set
 
 
 def _list_alternatives(config: TrainConfig, workload: Workload, machines: Machines) -> Iterator[Settings]:
-    """Yields changes that keep the results, then leaner methods, and finally those with shorter rows too."""
+    """Yields changes that don't affect results first, then leaner methods, and finally a lower `max_seq_len` too."""
     freed = _free_layout(config)
     savings: list[Settings] = [{}]
     checkpointing = config.training.gradient_checkpointing
@@ -168,7 +168,7 @@ def _list_leaner_methods(config: TrainConfig) -> Iterator[Settings]:
     removed = {"lisa": "null"} if "lisa" in config.model_fields_set else {}
     if "rank" in get_optimizer_spec(config.optimizer.name).options:  # an alternative to adapters
         removed |= {"optimizer.name": "adamw", "optimizer.options": "{}"}
-    if not config.method.adapter and config.optimizer.learning_rate != "auto":  # adapters need a much higher one
+    if not config.method.adapter and config.optimizer.learning_rate != "auto":  # adapters need a much higher rate
         removed["optimizer.learning_rate"] = "auto"
     if config.training.freeze:
         removed["training.freeze"] = "[]"

@@ -72,7 +72,7 @@ def estimate_duration(flops: float, device: torch.device, *, precision: str, wor
 
 def estimate_min_seconds(flops: float, machines: Machines, *, precision: str, workers: int) -> float:
     """Returns the least time that `flops` operations are expected to take. It assumes that GPUs are A100s, because
-    measuring one would leave a CUDA context on it for the whole run."""
+    measuring a GPU would leave a CUDA context on it for the whole run."""
     if machines.use_gpu:
         return flops / (max(_GPU_UTILIZATION) * workers * _A100_FLOPS[precision])
     duration = estimate_duration(flops, torch.device("cpu"), precision=precision, workers=workers)
@@ -84,7 +84,7 @@ def count_extra_flops(module: LossModule, config: TrainConfig, lengths: np.ndarr
     gradient checkpointing repeats.
 
     Args:
-        config: With `auto` resolved.
+        config: The settings, with `auto` resolved.
         lengths: The number of tokens in each sequence.
         computed_ratio: The fraction of tokens that remains after sharing prefixes.
     """

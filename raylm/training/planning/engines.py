@@ -1,4 +1,4 @@
-"""Estimates the VRAM of the vLLM engines that generate a run's rollouts, and what they add to a worker's."""
+"""Estimates the VRAM of the vLLM engines that generate a run's rollouts, and how much they add on a worker's GPU."""
 
 from dataclasses import dataclass
 
@@ -19,8 +19,8 @@ class EngineMemory:
 
     Attributes:
         required: The weights, and the KV cache for one sequence of `data.max_seq_len`.
-        peak: The same, with activations and CUDA's overhead.
-        limit: What vLLM takes while it's awake. It fills the rest with more KV cache.
+        peak: `required`, plus activations and CUDA's overhead.
+        limit: What vLLM takes while it's awake. It fills any spare room with more KV cache.
         host: The weights that it moves to host memory while the worker trains. 0 if it never sleeps.
         is_shared: Whether it runs on a worker's GPU.
     """

@@ -145,9 +145,9 @@ def plan_training(
 def _compare_strategies(
     config: TrainConfig, best: LayoutEstimate, workload: Workload, traced: MicroBatchShape
 ) -> Iterator[Memory]:
-    """Yields each strategy's memory as `search_layouts` estimates it, with activations even where that needs none."""
+    """Yields each strategy's memory estimate. Unlike `search_layouts`, it always includes activations."""
     on_gpu = best.machines.use_gpu
-    if best.has_room(share=1):  # an elastic run is planned for its fewest workers, but only refused for its most
+    if best.has_room(share=1):  # an elastic run is planned at its minimum size, but refused only at its maximum
         config = replace(best.layout, num_workers=best.memory.workers).apply(config)
     tokens = workload.describe_micro_batch(config).tokens
     for variant in list_strategy_variants(config, on_gpu=on_gpu):

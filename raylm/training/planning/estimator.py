@@ -2,7 +2,7 @@
 
 A trace (trace.py) takes seconds, which is too slow for a search. So one micro-batch is traced without the decoder
 blocks' gradients, and the rest is arithmetic that errs on the high side. The tests compare it with exact traces.
-If a step is just that micro-batch on one worker, its gradients replace its activations, so they're traced too.
+If a step is one micro-batch on one worker, the gradients reuse the activations' memory, so they're traced too.
 """
 
 from dataclasses import dataclass, field, replace
@@ -61,7 +61,7 @@ class MemoryEstimator:
         """Returns a rank's memory.
 
         Args:
-            traced: The micro-batch to trace, unless that's been done. None leaves out the activations.
+            traced: The micro-batch to trace. Traces are cached. None leaves out the activations.
             tokens: The size of the largest micro-batch, to which the trace is scaled up.
         """
         convert_frozen_matrices(self.module, config, self.precision)
@@ -121,7 +121,7 @@ class MemoryEstimator:
 
 @dataclass(frozen=True, slots=True)
 class _Request:
-    """Equal for runs with the same tensors."""
+    """A cache key that's equal for runs with the same tensors."""
 
     settings: str
     model_config: str
@@ -145,8 +145,10 @@ def _load_cached(request: _Request) -> MemoryEstimator:
 
 
 def build_meta_module(config: TrainConfig, precision: str) -> tuple[LossModule, int]:
-    """Returns the module of a training step on the meta device, and the number of parameters that the run
-    trains. With QLoRA, the experts are quantized, but not the linear modules: memory.py computes their size."""
+    """Returns the run's module on the meta device, and its number of trainable parameters.
+
+    With QLoRA, only the experts are quantized here. memory.py computes the quantized size of the linear modules.
+    """
     model = build_meta_model(config.model, scores=config.objective.spec.scores)
     model.to(read_stored_dtype(config.model, download=False))
     attention = choose_reference_attention(model) if has_sparse_attention(model.config) else "segments"

@@ -63,7 +63,7 @@ class Machines(Hardware):
 
 
 def find_machines(config: TrainConfig, resources: Resources) -> Machines:
-    """Asks the connected cluster, or this machine if Ray isn't running. A worker may get only a share of its GPU."""
+    """Describes the connected cluster, or this machine without Ray. VRAM is scaled to a worker's share of its GPU."""
     hardware = find_hardware(config.cluster.placement, use_gpu=resources.use_gpu)
     machines = select_machines(
         config, hardware, find_nodes(None if is_connected() else LOCAL), use_gpu=resources.use_gpu

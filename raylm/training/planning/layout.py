@@ -1,6 +1,7 @@
 """Plans a run's layout before the download, and refuses the run if it can't fit.
 
-The planner has never met a GPU. So it refuses a run only for what's certain: weights, gradients and optimizer state.
+The planner hasn't been validated on GPUs, so it refuses a run only if the weights, gradients and optimizer state alone
+don't fit. Their sizes are certain.
 """
 
 import logging
@@ -80,7 +81,7 @@ def check_memory(
             first_line(error),
         )
         return None
-    if estimate.config.strategy != config.strategy:  # `auto` has chosen one that wasn't rehearsed
+    if estimate.config.strategy != config.strategy:  # `auto` chose a strategy that wasn't rehearsed
         check_own_optimizer(estimate.config)
     if estimate.caveat:
         warn_once(logger, estimate.caveat)
@@ -125,7 +126,7 @@ def describe_memory(estimate: LayoutEstimate) -> str:
 def advise_when_out_of_memory(
     config: TrainConfig, job: WorkerJob, workload: Workload, machines: Machines
 ) -> Iterator[None]:
-    """Adds settings that need less memory to an OutOfMemoryError in the block. They're changes to `config`."""
+    """If the block raises OutOfMemoryError, adds advice on how to change `config` so that it needs less memory."""
     try:
         yield
     except OutOfMemoryError as error:

@@ -37,7 +37,7 @@ def convert_frozen_matrices(module: LossModule, config: TrainConfig, precision: 
 def count_master_weight_bytes(module: LossModule, config: TrainConfig, precision: str) -> int:
     """Returns the host memory for master weights on all ranks together, once each block has been trained.
 
-    The active blocks count too, because theirs are offloaded before the next blocks are selected.
+    The active blocks count too, because their master weights are offloaded before the next blocks are selected.
     """
     if not config.offloads_master_weights(precision):
         return 0

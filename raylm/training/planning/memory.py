@@ -63,10 +63,10 @@ class Memory:
         name: The strategy and its settings.
         chosen: Whether this is the configured strategy.
         weights: The rank's shards of the weights.
-        gradients: Its shards of the gradients.
-        optimizer: Its shards of the optimizer state, including any second fp32 copy of the weights.
+        gradients: The rank's shards of the gradients.
+        optimizer: The rank's shards of the optimizer state, including any second fp32 copy of the weights.
         activations: The activations of one micro-batch.
-        loss: For computing the loss of one micro-batch.
+        loss: The memory for computing one micro-batch's loss.
         communication: Gathered weights and buffers.
         required: The weights, gradients and optimizer state that must be on the device.
         loading: Maximum while the model loads.
@@ -160,7 +160,7 @@ def estimate_memory(
     """Returns one rank's memory with the configured strategy.
 
     Args:
-        module: On the meta device, with the same `requires_grad` as in a step.
+        module: The module on the meta device, with the same `requires_grad` as in a step.
         traced: The memory of the largest micro-batch with this strategy.
         accumulated: Whether a step can take several micro-batches, which then accumulate gradients.
     """
@@ -215,7 +215,7 @@ def estimate_memory(
     elif stage in (1, 2) and offloads_state:  # pinned buffers for sending the weights, and for accumulating gradients
         host += gradients * (1 + accumulated)
     host += count_master_weight_bytes(module, config, precision) // shards
-    if config.objective.compares_online:  # the reference weights, and the current ones while those are swapped in
+    if config.objective.compares_online:  # the reference weights, plus a backup of the current weights
         swapped = _count_bytes(parameter for _, parameter in module.named_trainable_parameters())
         host += 2 * swapped // (shards if shards_weights else 1)
     is_paged = on_gpu and get_optimizer_spec(config.optimizer.name).paged
@@ -359,7 +359,7 @@ def _count_saved_weight_bytes(config: TrainConfig, blocks: nn.ModuleList, precis
 
 def _estimate_zero_update_bytes(config: TrainConfig, module: LossModule, sub_group_size: int) -> int:
     """Returns the largest copy of gradients that ZeRO-3 makes on the device: one shard in fp64 for the norm, or one
-    sub-group for the update. A sub-group ends with the first shard with which it has `sub_group_size` elements."""
+    sub-group for the update. A sub-group takes whole shards until it reaches `sub_group_size` elements."""
     if config.deepspeed.offload_optimizer:
         return 0
     trainable = [parameter for _, parameter in module.named_trainable_parameters()]
@@ -373,8 +373,10 @@ def _estimate_zero_update_bytes(config: TrainConfig, module: LossModule, sub_gro
 
 
 def _estimate_export_bytes(config: TrainConfig, module: LossModule) -> int:
-    """Returns the bytes that an export needs: a file and its copy, and copies of the largest weight in fp32. There is
-    one copy of frozen weights, two of trained ones, and four of those that an adapter is merged into."""
+    """Returns the host memory that an export needs: one output file twice, plus fp32 copies of the largest weight.
+
+    A frozen weight takes one copy, a trained weight two, and a weight with an adapter to merge four.
+    """
     from peft.tuners.tuners_utils import BaseTunerLayer
 
     adapters = (part for part in module.modules() if isinstance(part, BaseTunerLayer))

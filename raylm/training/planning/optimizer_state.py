@@ -81,7 +81,7 @@ def estimate_update_bytes(
 
 @dataclass(frozen=True, slots=True)
 class _Request:
-    """Settings as a cache key. `code` is a user's class, which is another one after its file has changed."""
+    """A cache key for optimizer settings. `code` is the user's class, so that editing its file changes the key."""
 
     settings: str
     code: object
@@ -96,7 +96,7 @@ def _make_request(config: OptimizerConfig) -> _Request:
 
 @dataclass(frozen=True, slots=True)
 class _Copies:
-    """An update's temporary tensors, in copies of all its weights plus copies of the one that it's working on."""
+    """An update's temporary memory, as a number of copies of all weights and of the one being updated."""
 
     of_all: float
     of_one: float
@@ -104,7 +104,10 @@ class _Copies:
 
 @lru_cache(maxsize=256)
 def _count_update_copies(request: _Request, is_hidden_matrix: bool, may_use_foreach: bool, on_gpu: bool) -> _Copies:
-    """Compares three weights with two, because a loop may hold one weight's temporaries while it starts on the next."""
+    """Measures an update's temporary memory on small weights.
+
+    It compares three weights with two, because a loop may hold one weight's temporaries while it starts on the next.
+    """
 
     def measure(num_weights: int) -> float:
         with LiveMemoryMode([], CPU) as live:
@@ -142,7 +145,11 @@ def _estimate_parameter_state_bytes(request: _Request, shape: tuple[int, ...], i
 
 
 def _extrapolate_state_bytes(config: OptimizerConfig, name: str, shape: Sequence[int]) -> int:
-    """A user's code may branch on values or cache tensors, so it gets a real weight, with small, distinct sides."""
+    """Estimates the state size of a user's optimizer by scaling up from a small weight.
+
+    The weight is real, because the code may branch on values or cache tensors. Its sides differ in length, so that each
+    dimension of the state can be matched to a side.
+    """
     limits = [3] * (len(shape) - 2) + list(_SMALL_SIDES)
     small = [min(size, limit) for size, limit in zip(shape, limits, strict=False)]
     sizes = {math.prod(small): math.prod(shape), **dict(zip(small, shape, strict=True))}

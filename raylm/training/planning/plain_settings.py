@@ -1,4 +1,4 @@
-"""Suggests the plainest settings that fit after a failure on the way to an attempt's first step.
+"""After a crash before an attempt's first step, suggests the plainest settings that fit in memory.
 
 Such a failure usually comes from a kernel or a link that doesn't work on these machines, and the error rarely says
 which. raylm never applies the settings itself, because they can be much slower and leave paid GPUs idle.
@@ -67,11 +67,11 @@ def advise_before_first_step(run: OpenRun, job: WorkerJob, workload: Workload, m
 def find_plain_settings(
     config: TrainConfig, workload: Workload, machines: Machines, tried: TrainConfig, *, resumes: bool = False
 ) -> Settings:
-    """Returns overrides that turn off whatever a run can do without. The costliest come only once no others are left.
+    """Returns overrides that turn off optional optimizations. The costliest overrides are a last resort.
 
     Args:
         tried: `config` with the layout that has failed.
-        resumes: Whether the run continues earlier steps, so that its method can't change.
+        resumes: Whether the run continues earlier steps, in which case its method can't change.
     """
     usual = _combine_fitting(_list_usual_changes(config, tried), config, workload, machines)
     return usual or _combine_fitting(_list_last_resorts(config, machines, resumes=resumes), config, workload, machines)
@@ -85,7 +85,7 @@ def _report_exception(cause: Exception) -> FirstStepError:
 
 
 def _list_usual_changes(config: TrainConfig, tried: TrainConfig) -> Iterator[Settings]:
-    """Yields what saves memory first. A later change can replace an earlier one."""
+    """Yields the changes to try, starting with any that save memory. A later change can override an earlier one."""
     training = config.training
     if training.micro_batch_tokens != 1:  # no packing and no prefix trees
         yield {"training.micro_batch_tokens": "1"}

@@ -12,7 +12,7 @@ from raylm.utils.formatting import format_count, format_gib
 
 _TOTALS = ("peak", "host")
 _PARTS = ("weights", "gradients", "optimizer", "activations", "loss", "communication", "loading", "exporting")
-"""Fields of Memory. A table with all of them for each strategy would be 190 characters wide."""
+"""The Memory fields shown only for the chosen strategy. A table of all fields would be 190 characters wide."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -196,7 +196,7 @@ def _format_totals(estimates: Sequence[Memory]) -> list[str]:
 
 
 def _format_parts(memory: Memory) -> list[str]:
-    """Returns a table of the tensors in the memory of a rank."""
+    """Returns a table that breaks down a rank's memory."""
     return _align([["  ", *_PARTS], ["  ", *(format_gib(getattr(memory, part)) for part in _PARTS)]])
 
 

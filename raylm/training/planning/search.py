@@ -38,7 +38,7 @@ _WORKER_STEP_TOKENS = 2048
 _LARGER_SIZES = (8192, 4096, 2048)
 _AMPLE_SHARE = 0.7
 """An unsharded run gains little from larger micro-batches, so they grow only up to this share of the memory. A sharded
-run sends the whole model for each micro-batch, so it only leaves the `MARGIN`."""
+run gathers the whole model for each micro-batch, so its micro-batches grow until only `MARGIN` is left."""
 _BF16_CAPABILITY = (8, 0)
 _CPU = torch.device("cpu")
 
@@ -48,8 +48,8 @@ class LayoutEstimate:
     """A choice of workers, strategy and micro-batch size, and the memory that it needs.
 
     Attributes:
-        config: With the chosen values.
-        memory: One worker's. It has no activations if `is_impossible`, or if they weren't traced.
+        config: The settings, with the chosen values filled in.
+        memory: One worker's memory. It leaves out activations if `is_impossible`, or if they weren't traced.
         required_bytes: The weights, gradients and optimizer state that must be in the memory of a worker's device.
             An engine on the same GPU counts too.
     """
@@ -63,7 +63,7 @@ class LayoutEstimate:
 
     @property
     def layout(self) -> Layout:
-        """The choice itself."""
+        """The chosen workers, strategy and micro-batch size."""
         training = self.config.training
         engine_gpu_share = self.machines.engine_gpu_share if self.engine.is_shared else 1.0
         return Layout(self.config.cluster.num_workers, training.strategy, training.micro_batch_limit, engine_gpu_share)
@@ -86,7 +86,7 @@ class LayoutEstimate:
 
     @property
     def fills_host(self) -> bool:
-        """Whether what GPU workers keep in host memory is more than a node has."""
+        """Whether GPU workers need more host memory than their node has."""
         return self.machines.use_gpu and 0 < self.machines.host_bytes < self.node_bytes
 
     @property
@@ -115,16 +115,16 @@ class LayoutEstimate:
 def search_layouts(
     config: TrainConfig, workload: Workload, machines: Machines, *, fewest: bool = False, traces_cpu: bool = False
 ) -> LayoutEstimate:
-    """Returns the fastest layout that leaves some memory free, or else the one that needs the least.
+    """Returns the fastest layout that leaves some memory free, or else the layout that needs the least memory.
 
-    GPUs that Ray has given to others count only if the run doesn't fit without them. It then waits for the fewest.
-    Engines that would share the workers' GPUs get their own if memory is short and there are enough.
+    GPUs that other programs hold count only if the run doesn't fit without them, and the run then waits for as few as
+    possible. If memory is short and there are enough GPUs, engines get their own instead of sharing with the workers.
 
     Args:
-        config: Explicit values are kept.
-        machines: Their size must be known.
+        config: The settings. Only `auto` values are chosen.
+        machines: The hardware, whose memory size must be known.
         fewest: Use no more GPUs than the memory calls for, as a sweep's trials do.
-        traces_cpu: Count activations on CPUs too, where a run isn't worth delaying for them.
+        traces_cpu: Count activations on CPUs too. By default, CPU runs skip the trace so that they start sooner.
 
     Raises:
         ModelError: The model can't be built from its configuration.
@@ -145,7 +145,7 @@ def _choose_workers(
     candidate = _choose_among(search, search.list_worker_counts(machines.free_gpus, fewest=fewest), traces=traces)
     if candidate.has_room(share=1):
         return candidate
-    if config.cluster.is_elastic:  # it may never be as small as its minimum, so that's no reason to refuse it
+    if config.cluster.is_elastic:  # the run may never shrink to its minimum size, so only its maximum must fit
         largest = _choose_among(search, [[config.cluster.max_workers]], traces=traces)
         smallest = search.estimate(largest.config.training.strategy, config.cluster.min_workers, traces=traces)
         return replace(smallest, required_bytes=largest.required_bytes)
@@ -198,7 +198,7 @@ class _Search:
         self._engine = estimate_engine_memory(config, self._estimator.module, machines)
 
     def list_worker_counts(self, gpus_by_node: Sequence[int], *, fewest: bool) -> list[Sequence[int]]:
-        """Returns tiers of ascending counts, in order of preference: one node's GPUs, then whole further nodes."""
+        """Returns the worker counts to try, in tiers by preference: one node's GPUs, then one more node at a time."""
         cluster = self._config.cluster
         if cluster.num_workers != "auto" or not gpus_by_node or self._config.training.strategy == "single":
             return [[cluster.min_workers]]
@@ -208,7 +208,7 @@ class _Search:
         return [[count] for counts in tiers for count in counts] if fewest else tiers
 
     def list_strategies(self) -> tuple[list[str], list[str]]:
-        """Returns the strategies that keep everything on each worker, and those that shard, the preferred one first."""
+        """Returns the unsharded strategies and the sharded strategies to try, each in order of preference."""
         training = self._config.training
         if self._config.strategy in ("fsdp", "deepspeed"):
             return [], [training.strategy]
@@ -246,7 +246,7 @@ class _Search:
             on_gpu=use_gpu,
         )
         required_bytes = memory.required
-        if self._engine.is_shared:  # it takes its whole share on waking, when only the gradients may be freed
+        if self._engine.is_shared:  # a waking engine takes its whole share, and the worker frees only its gradients
             required_bytes += max(0, self._engine.limit - memory.gradients)
         if not use_gpu:
             required_bytes += memory.host - self._estimator.count_mapped_bytes(planned)
@@ -257,7 +257,7 @@ class _Search:
         return LayoutEstimate(chosen, self._machines, self._estimator, memory, required_bytes, self._engine)
 
     def _count_busy_workers(self, num_gpus: int) -> int:
-        """Returns how many of a node's GPUs the steps have enough work for."""
+        """Returns how many of a node's GPUs a step can keep busy."""
         config = self._config
         workload = self._workload
         most = min(num_gpus, int(workload.count_step_tokens(config) // _WORKER_STEP_TOKENS))

@@ -48,11 +48,11 @@ class TracedMemory:
     """Memory in addition to the weights, in bytes.
 
     Attributes:
-        activations: Saved for the backward pass when the decoder is done.
-        loss: Maximum in addition to them while the loss is computed, including the gradient of the output layer.
+        activations: The tensors saved for the backward pass, at the end of the decoder's forward pass.
+        loss: Peak on top of the activations while the loss is computed, including the output layer's gradient.
         peak: Maximum at any time, including gradients.
         offloaded: Inputs of checkpointed blocks in host memory. The other fields do not include them.
-        temporary: Maximum in addition to the activations during the decoder's forward pass.
+        temporary: Peak on top of the activations during the decoder's forward pass.
     """
 
     activations: int = 0
@@ -76,8 +76,8 @@ def trace_micro_batch(
     Args:
         accumulated: Whether gradients of an earlier micro-batch exist, as with gradient accumulation.
         scattered: Parameters whose gradients leave this rank as soon as they are complete.
-        converted: Whether matrices among them are gathered in the dtype of matrix products, so that the backward pass
-            keeps no copies of them.
+        converted: Whether the `scattered` matrices are gathered in the matmul dtype, so that the backward pass keeps no
+            converted copies.
     """
     dtype = DTYPES[precision]
     masters = {parameter: parameter.data for parameter in scattered if converted and parameter.ndim > 1}
@@ -124,8 +124,7 @@ def trace_micro_batch(
 
 
 class LiveMemoryMode(TorchDispatchMode):
-    """Total size of the storages that operators have allocated on a device and that are still in use, not counting
-    `known` tensors."""
+    """Tracks the total size of the live storages that operators allocate on a device, ignoring `known` tensors."""
 
     def __init__(self, known: Collection[Tensor], device: torch.device = META) -> None:
         super().__init__()
@@ -171,8 +170,8 @@ class LiveMemoryMode(TorchDispatchMode):
 class _MetaOperatorMode(TorchFunctionMode):
     """Replaces operators that behave differently on meta tensors.
 
-    Attention gets the memory of the fused kernels: PyTorch would select the one that keeps a probability for each pair
-    of tokens. Matrix products use the dtype of autocast.
+    Attention is sized like the fused kernels, because PyTorch would pick the kernel that stores a probability for each
+    pair of tokens. Matrix products use the autocast dtype.
     """
 
     def __init__(self, dtype: torch.dtype) -> None:
@@ -187,7 +186,7 @@ class _MetaOperatorMode(TorchFunctionMode):
         kwargs: dict[str, Any] | None = None,
     ) -> Any:
         if func is torch._grouped_mm:
-            # It does not support fp32 on meta tensors. The product with one expert has the same shape.
+            # `_grouped_mm` doesn't support fp32 on meta tensors. A product with one expert has the same shape.
             return torch.matmul(args[0], args[1][0])
         if func in _PRODUCTS and self._dtype != torch.float32:
             args = tuple(self._autocast(value) for value in args)
@@ -217,8 +216,7 @@ class _FusedAttention(torch.autograd.Function):
 
 
 def _backward(loss: Tensor) -> None:
-    """Runs loss.backward() within the function mode, which checkpointed blocks need again. PyTorch would leave the
-    mode."""
+    """Like `loss.backward()`, but stays in the function mode, which checkpointed blocks need when they recompute."""
     engine = torch.autograd.Variable._execution_engine
     engine.run_backward((loss,), (torch.ones_like(loss),), False, False, (), True, accumulate_grad=True)
 

@@ -1,7 +1,7 @@
 """The fingerprint of a run: a digest of each input, keyed by the setting that names it.
 
-Each attempt stores it, so that inputs may move but not change (`Attempt.compare`). The user's code and reward models
-may change, and have their own digests (`digest_code`). A list of the data's pieces lets a failed resume say
+Each attempt stores the fingerprint, so inputs may move but not change (`Attempt.compare`). The user's code and reward
+models may change, and have their own digests (`digest_code`). A list of the data's pieces lets a failed resume say
 which rows changed.
 """
 
@@ -79,7 +79,7 @@ def describe_changed_piece(earlier_run: AnyPath, dataset: WindowedDataset) -> st
     compare with.
 
     Args:
-        earlier_run: Its run directory or URI.
+        earlier_run: The earlier run's directory or URI.
     """
     with suppress(OSError, ValueError, KeyError, StorageError):
         content = json.loads((earlier_run / PIECES_FILE).read_bytes())

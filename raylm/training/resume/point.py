@@ -75,7 +75,7 @@ def locate_checkpoint(config: TrainConfig, run: RunDir) -> AnyPath | None:
 
 
 def find_origin(config: TrainConfig, run: RunDir) -> str | None:
-    """Returns the checkpoint of another run that this one has started from, if it has none of its own yet."""
+    """Returns the other run's checkpoint that this run started from, or None once this run has its own checkpoint."""
     if config.training.resume != "auto" or locate_checkpoint(config, run):
         return None
     attempts = read_attempts(run.store)
@@ -158,8 +158,10 @@ def _check_without_checkpoint(run: RunDir, origin: str | None) -> Attempt | None
 
 
 def _find_unsaved(run: RunDir) -> Attempt | None:
-    """Returns the last attempt of a run that has taken a step. Any other run has nothing that new settings could mix
-    with, for example after a model that did not fit into memory."""
+    """Returns the run's last attempt if the run has taken a step, or else None.
+
+    A run without steps can safely restart with new settings, for example after its model didn't fit in memory.
+    """
     has_steps = any(line["step"] for line in read_metrics(run.store))
     attempts = read_attempts(run.store)
     if attempts and has_steps:
@@ -169,8 +171,10 @@ def _find_unsaved(run: RunDir) -> Attempt | None:
 
 @contextmanager
 def name_output_in_advice(config: TrainConfig) -> Iterator[None]:
-    """Adds the run's `output` to the advice to resume or replace it, in errors raised in the block. The same command
-    might otherwise choose another folder."""
+    """Adds `output=` to any advice to resume or overwrite the run, in errors that the block raises.
+
+    Without it, repeating the command might choose another folder.
+    """
     try:
         yield
     except RaylmError as error:

@@ -29,7 +29,7 @@ def name_score(resolved: ResolvedRun, data: PreparedData) -> str:
 def digest_scored_rows(config: TrainConfig, data: PreparedData) -> str:
     """Returns a digest of the rows and tokens, or the task's questions, that `checkpoint.metric` is measured on.
 
-    It covers nothing else, so adding an unrelated dataset or task keeps the best checkpoint.
+    The digest covers nothing else, so adding an unrelated dataset or task keeps the best checkpoint.
     """
     metric = config.checkpoint.metric
     if not metric.startswith("eval/"):

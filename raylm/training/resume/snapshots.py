@@ -28,10 +28,10 @@ _OTHER_ROWS_REMEDY = (
 
 
 def snapshot_into_run(loaded: LoadedConfig[TrainConfig]) -> TrainConfig:
-    """Returns the configuration with the paths of snapshots.
+    """Saves the datasets passed as Python objects, and returns the configuration with their snapshots' paths.
 
-    A resumed run does not execute a lazy object again, and requires the same rows from all others, in any order.
-    Another run's checkpoint has a position in the training data, so it requires the same rows in the same order.
+    A resumed run doesn't execute lazy objects again. Its other objects must have the same rows as before, in any order.
+    A run that starts from another run's checkpoint needs the same order too, because it continues at the same position.
 
     Raises:
         RaylmError: An object can't be saved, or its rows have changed.
@@ -60,7 +60,7 @@ def snapshot_into_run(loaded: LoadedConfig[TrainConfig]) -> TrainConfig:
 
 
 def check_lazy_objects(objects: Sequence[DataObject], config: TrainConfig, run: RunDir) -> None:
-    """Executes the lazy objects that `snapshot_into_run` skipped, before a finished run is returned as their result.
+    """Executes the lazy objects that `snapshot_into_run` skipped, to check that a finished run trained on their rows.
 
     Raises:
         CheckpointError: An object's rows differ from the run's snapshot.
@@ -76,8 +76,10 @@ def check_lazy_objects(objects: Sequence[DataObject], config: TrainConfig, run: 
 
 
 def _find_earlier_snapshot(data_object: DataObject, earlier: DataConfig, current: DataConfig) -> str | None:
-    """Returns the snapshot that the resumed run had in the place of an object. None if it had a file or nothing there,
-    or other evaluation sets, whose positions then mean nothing."""
+    """Returns the path of the resumed run's snapshot at this object's position in the dataset list.
+
+    Returns None if that position had a file or nothing, or if the list of validation sets has changed.
+    """
     is_evaluated = data_object.setting == "data.eval"
     if is_evaluated and [source.name for source in earlier.eval] != [source.name for source in current.eval]:
         return None

@@ -1,4 +1,4 @@
-"""The base class for strategies, which distribute a training step across ranks, and the one for a single rank."""
+"""The base class for strategies, which distribute a training step across ranks, and the single-rank strategy."""
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, nullcontext
@@ -96,7 +96,7 @@ class Strategy:
             sums[0].backward()
 
     def accumulate(self, *, last: bool) -> AbstractContextManager[None]:
-        """Returns the context of gradient accumulation for one forward and backward pass.
+        """Returns the gradient accumulation context for one forward and backward pass.
 
         Args:
             last: Whether this is the last micro-batch of the step.
@@ -174,7 +174,7 @@ class Strategy:
     def get_local_weights(self) -> list[Tensor]:
         """Returns this rank's shard of each trainable weight. After a write, call `refresh_gathered_weights`.
 
-        Matrices with offloaded master weights are rounded as in a forward pass. A write changes only the rounded ones.
+        Matrices with offloaded master weights are rounded, as in a forward pass. Writes don't reach the master weights.
         """
         weights = [parameter.detach() for _, parameter in self.module.named_trainable_parameters()]
         return [weight.to_local() if isinstance(weight, DTensor) else weight for weight in weights]

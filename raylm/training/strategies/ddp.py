@@ -72,8 +72,8 @@ class DdpStrategy(Strategy):
             self._has_final_buckets = True
 
     def optimizer_step(self) -> None:
-        """Updates the weights. An optimizer that draws random numbers must get the same ones on every replica."""
-        torch.manual_seed(torch.initial_seed() - self.rank + self.world_size)  # the loop has added the rank
+        """Updates the weights. Seeds all ranks alike first, in case the optimizer draws random numbers."""
+        torch.manual_seed(torch.initial_seed() - self.rank + self.world_size)  # the loop's seed includes the rank
         super().optimizer_step()
 
     def _attach_gradients(self) -> None:

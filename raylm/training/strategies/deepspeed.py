@@ -1,13 +1,13 @@
 """DeepSpeed ZeRO: shards the optimizer state (stage 1), gradients (stage 2) and weights (stage 3) across ranks.
 
 DeepSpeed shards and gathers weights and reduces gradients, but raylm updates the weights (sharded_optimizer.py).
-DeepSpeed's optimizers have one step count for many parameters. LISA and the checkpoints need separate optimizer state
-for each parameter. This takes private parts of DeepSpeed 0.19.8, which stays pinned until it has a public way to update
-shards from outside.
+That's because DeepSpeed's optimizers share one step count among many parameters, while LISA and checkpoints need
+separate state for each. This relies on private parts of DeepSpeed 0.19.8, which stays pinned until it has a public way
+to update shards from outside.
 
 In stage 3, the model is loaded in the data type of its files and sharded one weight at a time, before DeepSpeed's
 engine starts. In other stages, the engine starts after the weights of a checkpoint are restored, or at the first step.
-Its gradient buffers have the size of all trainable parameters, including those that LISA freezes. A new engine for each
+The engine's gradient buffers cover all trainable parameters, including those that LISA freezes. A new engine for each
 interval would save this memory, but DeepSpeed leaves many parts of an old engine in the module.
 
 Trainable weights are fp32, with autocast, as in other strategies. They are updated in place, without a second copy.
@@ -114,7 +114,7 @@ class DeepspeedStrategy(Strategy):
             self._start_engine()
 
     def _shard(self, precision: str) -> None:
-        """Replaces all weights by the shards of this rank, one after the other."""
+        """Replaces each weight with this rank's shard, one weight at a time."""
         as_stored = select_weights_kept_as_stored(self.module.model, precision)
         for block in get_decoder_blocks(self.module.model):
             matrices = [parameter for parameter in block.parameters() if parameter.ndim > 1]
@@ -124,12 +124,12 @@ class DeepspeedStrategy(Strategy):
         _, head = get_untied_embeddings(self.module.model)
         if head and head.weight.requires_grad:  # the loss rounds it anyway
             head.weight.comm_dtype = DTYPES[precision]
-        # It is not used as a context manager, because it would then patch the constructors of modules.
+        # `zero.Init` isn't used as a context manager, because it would then patch the modules' constructors.
         init = init_deepspeed(self.device).zero.Init(config_dict_or_path=self._config, dtype=torch.float32)
         for parameter in self.module.parameters():
             dtype = parameter.dtype if parameter in as_stored else torch.float32
             parameter.data = parameter.data.to(self.device, dtype)
-            # DeepSpeed's function for both calls also sends the weights of rank 0, which would need all experts there.
+            # DeepSpeed's helper for these two calls also broadcasts from rank 0, which would then need all experts.
             init._convert_to_deepspeed_param(parameter)
             parameter.partition()
         for buffer in self.module.buffers():
@@ -148,8 +148,8 @@ class DeepspeedStrategy(Strategy):
     def _any_has_images(self, batch: PackedBatch) -> bool:
         """Returns whether a rank has an image in this micro-batch.
 
-        Then the others need one too: in stage 3, all ranks gather the weights of a layer together, and in each stage,
-        DeepSpeed sums gradients in the order of the backward pass, without comparing names.
+        If so, every rank needs an image. In stage 3, all ranks gather a layer's weights together. In every stage,
+        DeepSpeed sums gradients in backward-pass order, without comparing names.
         """
         return bool(self.sum_over_ranks(torch.tensor(len(batch.images), device=self.device)))
 
@@ -222,7 +222,7 @@ class DeepspeedStrategy(Strategy):
             self._get_engine().optimizer.grad_partitions_flat_buffer.zero_()
 
     def _update_flat(self, flats: list[Tensor]) -> None:
-        """Updates the parameters in flat tensors. On all ranks, these contain shards of the same parameters."""
+        """Updates the parameters in DeepSpeed's flat tensors, which hold shards of the same parameters on all ranks."""
         shards = {
             name: ParameterShard(flat.detach()[span], flat.grad[span])
             for flat in flats
@@ -260,7 +260,7 @@ class DeepspeedStrategy(Strategy):
         return [parameter.ds_tensor.detach() for _, parameter in trainable]
 
     def refresh_gathered_weights(self) -> None:
-        """Updates the weights that stage 3 keeps gathered: small ones, and those that it needs soon."""
+        """Updates the weights that stage 3 keeps gathered, because they're small or will be needed soon."""
         if self._stage < 3:
             return
         zero = self._get_engine().optimizer
@@ -353,8 +353,8 @@ class _EngineModule(nn.Module):
 
 
 class _UpdateHook(torch.optim.Optimizer):
-    """An optimizer for DeepSpeed's engine. It passes the flat tensors with gradients to `update` instead of changing
-    them."""
+    """An optimizer for DeepSpeed's engine. Instead of updating weights itself, it calls `update` with the flat
+    tensors that have gradients."""
 
     def __init__(self, parameters: list[nn.Parameter], update: Callable[[list[Tensor]], None]) -> None:
         super().__init__(parameters, {"lr": 0.0})
@@ -384,5 +384,5 @@ def init_deepspeed(device: torch.device) -> ModuleType:
 
 
 def _is_relevant(record: logging.LogRecord) -> bool:
-    """DeepSpeed 0.19.8 would call even AdamW an untested optimizer. Needed as long as it sees only `_UpdateHook`."""
+    """Filters out DeepSpeed 0.19.8's "untested optimizer" warning, which it logs because it sees only `_UpdateHook`."""
     return "untested optimizer" not in str(record.msg)

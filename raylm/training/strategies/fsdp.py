@@ -104,7 +104,7 @@ class FsdpStrategy(Strategy):
                 return select_autocast_matrices(block)
             return _list_matrices(block)
 
-        # No variable refers to the matrices: each block is released when it is sharded.
+        # Keep no reference to the matrices, so that each block's full weights are freed once it's sharded.
         fully_shard(
             module,
             mesh=self._mesh,
@@ -205,7 +205,7 @@ class FsdpStrategy(Strategy):
         return nullcontext()
 
     def train_only(self, names: frozenset[str]) -> None:
-        """Selects the parameters to train. FSDP has a gathered and a sharded parameter of each name; both change."""
+        """Selects the parameters to train. Updates both FSDP's gathered and sharded copy of each parameter."""
         super().train_only(names)  # first, because `unshard` reads the data types of the shards again
         for submodule in self.module.modules():  # one at a time, to avoid gathering the full model
             if isinstance(submodule, FSDPModule):
@@ -239,7 +239,7 @@ class FsdpStrategy(Strategy):
         return self.master_weights.restore_ranges(ranges) if self.master_weights else ranges
 
     def _find_shard_start(self, tensor: DTensor) -> int:
-        """Returns the index of the first element that this rank has of a tensor that is sharded by rows."""
+        """Returns the index of this rank's first element in a row-sharded tensor."""
         _, (first_row, *_) = compute_local_shape_and_global_offset(tensor.shape, self._mesh, tensor.placements)
         return min(first_row * math.prod(tensor.shape[1:]), tensor.numel())
 
@@ -268,8 +268,8 @@ class FsdpStrategy(Strategy):
 def _reshard(modules: list[FSDPModule]) -> None:
     """Releases the gathered weights of modules.
 
-    Without a backward pass, FSDP keeps the final norm and the output layer gathered. But the optimizer has only their
-    sharded parameters.
+    Without a backward pass, FSDP keeps the final norm and the output layer gathered. They must be resharded,
+    because the optimizer knows only the sharded parameters.
     """
     for module in modules:
         module.reshard()

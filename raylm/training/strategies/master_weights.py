@@ -22,7 +22,7 @@ from raylm.utils.dtypes import DTYPES
 
 
 def list_block_matrices(module: LossModule) -> list[list[str]]:
-    """Returns for each decoder block the names of the trainable matrices that are rounded while it is frozen."""
+    """Returns the names of each decoder block's trainable matrices that are rounded while the block is frozen."""
     names = {parameter: name for name, parameter in module.named_trainable_parameters()}
     names_by_block = []
     for block in get_decoder_blocks(module.model):
@@ -34,7 +34,7 @@ def list_block_matrices(module: LossModule) -> list[list[str]]:
 class MasterWeights:
     """Converts the matrices of the decoder blocks when they are frozen or selected, and keeps their exact values.
 
-    With FSDP, each rank keeps the values of its shards. With DDP, one rank keeps a matrix for all, and broadcasts it.
+    With FSDP, each rank keeps the values of its shards. With DDP, one rank owns each matrix, and broadcasts it.
     All ranks must call each method, except `restore_ranges`.
 
     Args:
@@ -51,8 +51,8 @@ class MasterWeights:
         sizes = {name: self._model.get_parameter(name).numel() for names in self._names.values() for name in names}
         self._owners = assign_owners(sizes, self._world_size)
         self.host_values: dict[str, Tensor | None] = {}
-        """Name of a matrix that is rounded on the device -> its exact values, or None if another rank has them. They
-        are fp32, or as in the model's files if the matrix has not been trained. They are never changed in place."""
+        """The exact values of each rounded matrix by name, or None if another rank has them. They're fp32, or in the
+        model files' dtype if the matrix hasn't been trained. They're never changed in place."""
 
     def place_model(self, device: torch.device) -> None:
         """Moves an unsharded model to the device, with all blocks rounded. Converts the other weights for training."""
@@ -137,7 +137,7 @@ class MasterWeights:
                 dist.broadcast(parameter.detach(), self._owners[name])
 
     def _convert(self, block: nn.Module, names: Sequence[str], dtype: torch.dtype) -> None:
-        """Parameters keep their identity, so the optimizer remains valid. FSDP finds its new shards in `_apply`."""
+        """Casts parameters in place, so that the optimizer stays valid. FSDP picks up its new shards in `_apply`."""
         parameters = {self._model.get_parameter(name) for name in names}
         if parameters:
             # Private in PyTorch 2.13. Needed until `Module.to` can skip tensors.

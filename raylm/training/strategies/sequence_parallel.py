@@ -19,8 +19,8 @@ from raylm.data.schema import IGNORE_INDEX
 def split_micro_batches(micro_batches: Sequence[PackedBatch], group: dist.ProcessGroup | None) -> list[PackedBatch]:
     """Returns this rank's part of each micro-batch of the group, or the micro-batches themselves if `group` is None.
 
-    Micro-batches without labels are skipped, as long as all groups keep the same number. So a step can have fewer
-    micro-batches than ranks.
+    Micro-batches without labels are skipped, except as needed to give all groups the same number. So a step can have
+    fewer micro-batches than ranks.
     """
     if group is None:
         return list(micro_batches)

@@ -32,7 +32,7 @@ BUCKET_ELEMENTS = 16_000_000
 """Maximum number of elements that a rank gathers at a time. A larger parameter is gathered alone."""
 
 STEP_OPTIONS = ("lr", "num_sampled_labels")
-"""Options of optimizers that change between steps: the learning rate, and Sophia's."""
+"""Optimizer options that change between steps: the learning rate, and Sophia's label count."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,9 +44,9 @@ class ParameterShard:
 
 
 class RangeOptimizer:
-    """An elementwise optimizer for the ranges of this rank.
+    """An elementwise optimizer that updates this rank's range of each parameter.
 
-    All ranks must call its methods with the same names of parameters, except `collect_ranges` and `load`.
+    Except for `collect_ranges` and `load`, all ranks must call its methods with the same parameter names.
     """
 
     def __init__(
@@ -67,7 +67,7 @@ class RangeOptimizer:
         self._shapes = shapes
         self._state_device = state_device
         self._device = device
-        # These parameters have the names and shapes of the full weights, which determine their groups, but no memory.
+        # Placeholders that take no memory. They have the full weights' names and shapes, which determine their groups.
         self._empty = torch.zeros(1, device=state_device)
         self._parameters = {name: nn.Parameter(self._empty.expand(shape)) for name, shape in shapes.items()}
         self._optimizer = build_optimizer(list(self._parameters.items()))
@@ -77,7 +77,7 @@ class RangeOptimizer:
         """Sets the ranges of this rank.
 
         Args:
-            ranges: Name of each parameter -> index of the first element, and number of elements, which can be 0.
+            ranges: The first element's index and the number of elements, which can be 0, by parameter name.
         """
         self._ranges = ranges
 
@@ -243,7 +243,7 @@ class ShardedOptimizer(RangeOptimizer):
         self._release(owned)
 
     def _exchange(self, sent: Sequence[Sequence[Tensor]], received: Sequence[Sequence[Tensor]]) -> None:
-        """Sends a list of tensors to each rank, and fills a list of tensors with those from each rank."""
+        """Sends `sent[rank]` to each rank, and fills `received[rank]` with that rank's tensors."""
         outgoing = [sum(flat.numel() for flat in flats) for flats in sent]
         incoming = [sum(flat.numel() for flat in flats) for flats in received]
         buffer = torch.empty(sum(incoming), device=self._device)

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 _GROUP_ROUNDS = 8
 """Outside of training steps, about this many rounds of micro-batches are planned together."""
 _SHORT_WAIT_S = 1.0
-"""Wait for data after which the progress line shows it."""
+"""How long a worker waits for data before the progress line says so."""
 
 
 @dataclass(slots=True)
@@ -42,7 +42,7 @@ class WorkerData:
     fetch_window: FetchWindow | None = None
     """Returns later windows from the feeder (training/data/feeder.py), if the run needs any."""
     evaluation: TokenTable | None = None
-    """The validation rows. Each of their datasets is one validation set."""
+    """The validation rows. Each source dataset is a separate validation set."""
     prompts: TokenTable | None = None
     """The evaluation prompts, if the run generates rollouts for them."""
     _steps: StepReader | None = field(default=None, init=False)
@@ -148,7 +148,7 @@ def _count_group_tokens(run: Run) -> int:
 
 @contextmanager
 def _show_wait(run: Run) -> Iterator[None]:
-    """Changes the phase if the block takes long. The next step changes it back."""
+    """Shows that the run is waiting for data if the block is slow. The next step resets the phase."""
     timer = threading.Timer(_SHORT_WAIT_S, run.show, [Phase.WAITING_FOR_DATA])
     timer.start()
     try:

@@ -95,10 +95,9 @@ def _save(run: Run, callbacks: Sequence[Callback]) -> None:
 
 @contextmanager
 def _save_if_inputs_fail(run: Run, callbacks: Sequence[Callback], saved_step: int) -> Iterator[None]:
-    """Saves the steps after `saved_step` if the data of a step cannot be used, or if too many rollouts of a generation
-    batch or an evaluation have no reward.
+    """Saves a checkpoint if a step's data can't be used, or if too many rollouts have no reward.
 
-    Without this checkpoint, a run that skips the row, or has a fixed reward function, would repeat all these steps.
+    Otherwise, a run that resumes after the user's fix would repeat every step since `saved_step`.
     """
     try:
         yield
@@ -112,7 +111,7 @@ def _save_if_inputs_fail(run: Run, callbacks: Sequence[Callback], saved_step: in
 
 
 def _describe_remedy(run: Run) -> str:
-    """Returns what to do if the first step of an attempt is not finite. The learning rate has had no effect yet."""
+    """Returns advice for a non-finite loss or gradient in an attempt's first step, before any update has been made."""
     if run.job.start_from is None:
         return "The base model already produces these values: try training.precision=fp32 with training.resume=auto."
     problem = f"{run.job.start_from.name} already has these weights. Lower optimizer.learning_rate, and"
@@ -125,7 +124,7 @@ def _describe_remedy(run: Run) -> str:
 
 
 def _call(method: Callable[..., None], *arguments: Run | StepResult) -> None:
-    """Calls a method of a callback. If it's the user's and raises an error, adds its name to the error."""
+    """Calls a callback's method. If a user's callback raises an error, adds the method's name to it."""
     try:
         method(*arguments)
     except Exception as error:

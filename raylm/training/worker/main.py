@@ -123,7 +123,7 @@ def train_worker(
     scaler = LossScaler() if precision == "fp16" else None
     run = Run(job, strategy, precision, scaler, start_step)
     run.events_file = events
-    steps: Iterable[Sequence[PackedBatch]] = itertools.repeat(())  # the callback Rollouts provides the micro-batches
+    steps: Iterable[Sequence[PackedBatch]] = itertools.repeat(())  # the Rollouts callback provides the micro-batches
     if not config.objective.is_online:
         steps = receive_steps(run, data.read_training(run))
     reports = Reports(report)

@@ -1,6 +1,6 @@
 """Downloads a run's models and converts quantized ones to bf16, on all nodes at once, before any rank loads a model.
 
-Each node has its own cache, so one can need an hour while another still has the model from an earlier run. The ranks
+Each node has its own cache, so one may download for an hour while another already has the model. The ranks
 wait in short collectives, because a long one would exceed the timeout of the process group. The check for stuck ranks
 starts later (callbacks/heartbeat.py).
 """
@@ -35,7 +35,7 @@ def fetch_models(config: TrainConfig, device: torch.device, world_size: int) -> 
         models += filter(is_converted, rewards)
 
     def fetch() -> None:
-        if os.environ.get("LOCAL_RANK", "0") == "0":  # so that rank 0, whose log is shown, has the progress
+        if os.environ.get("LOCAL_RANK", "0") == "0":  # so that the progress appears in rank 0's log, which is shown
             for model in models:
                 with watch_hub_download(model.path):
                     resolve_weights_folder(model)
