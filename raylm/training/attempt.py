@@ -78,7 +78,7 @@ class OpenRun:
 
     @property
     def config(self) -> TrainConfig:
-        """The resolved settings. Those that depend on the data or the machines are still `auto`."""
+        """The resolved settings. Any that depend on the data or the machines are still `auto`."""
         return self.resolved.config
 
 
@@ -157,11 +157,11 @@ def begin_attempt(run: OpenRun, data: PreparedData, layout: Layout, resources: R
 
 
 def link_parents(resolved: ResolvedRun, job: WorkerJob) -> WorkerJob:
-    """Returns a job that reads its own links to any run that it starts from (runs/parents.py)."""
+    """Links any parent run's model into this run, and returns a job that loads it from there (runs/parents.py)."""
     for setting, parent in resolved.parents.items():
         if parent.run:
-            link_parent(job.run.store, setting, parent.name)
-    return replace(job, config=use_links(job.config, job.run.path))
+            link_parent(job.run_dir.store, setting, parent.name)
+    return replace(job, config=use_links(job.config, job.run_dir.path))
 
 
 def _stays_stopped(reason: str | None, last: Attempt, attempt: Attempt) -> bool:
@@ -175,7 +175,7 @@ def _stays_stopped(reason: str | None, last: Attempt, attempt: Attempt) -> bool:
 
 
 def _check_same_training(run: RunDir, point: ResumePoint, attempt: Attempt, *, was_stopped: bool) -> None:
-    """Raises CheckpointError if an attempt without any steps asks for changes that only a step could apply."""
+    """Raises CheckpointError if training settings have changed, but no steps are left to apply them to."""
     trained = point.history[-1]
     changes = trained.compare(attempt.settings, attempt.fingerprint, SAME_STEPS)
     # Offline runs use the rollout section only for evaluation.
@@ -208,8 +208,8 @@ def _check_unchanged(run: OpenRun, attempt: Attempt, data: PreparedData) -> None
 
 
 def _clear_outdated_windows(job: WorkerJob, num_windows: int) -> None:
-    """Deletes the window records of attempts that this one doesn't continue, which may have had other data."""
-    run = job.run
+    """Deletes the window records unless this attempt continues the one that wrote them, since the data may differ."""
+    run = job.run_dir
     marker = run.windows / f"started-{job.attempts[0].time}"
     if not marker.is_file():
         shutil.rmtree(run.windows, ignore_errors=True)
@@ -261,7 +261,7 @@ def _make_job(
     data_config = DataConfig.model_validate(hide_secrets(config.data.model_dump(mode="json")))
     return WorkerJob(
         config=config.model_copy(update={"data": data_config}),
-        run=run.dir,
+        run_dir=run.dir,
         num_steps=data.order.num_steps,
         steps_per_epoch=data.order.steps_per_epoch,
         start_from=run.resume_point.checkpoint,

@@ -49,15 +49,14 @@ class ReferenceLogProbs:
 
 
 class Reference(Callback):
-    """Computes the reference log-probabilities and passes them to the objective."""
+    """Computes the reference log-probabilities and passes them to the objective.
+
+    Args:
+        read: Returns this rank's share of the run's rows, skipping the given digests.
+        caches: Where the log-probabilities are stored.
+    """
 
     def __init__(self, read: Callable[[np.ndarray], Iterable[PackedBatch]], caches: Sequence[Cache]) -> None:
-        """Computes nothing yet.
-
-        Args:
-            read: Returns this rank's share of the run's rows, skipping the given digests.
-            caches: Where the log-probabilities are stored.
-        """
         self._read = read
         self._caches = caches
 
@@ -97,7 +96,7 @@ def _join(tables: list[pa.Table]) -> pa.Table:
 
 
 def _load(cache: Cache) -> pa.Table:
-    """Returns the rows of all files in a cache, except those that are damaged."""
+    """Returns the rows in a cache, skipping damaged files."""
     try:
         names = cache.list_names()
     except OSError as error:

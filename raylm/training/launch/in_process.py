@@ -1,7 +1,7 @@
 """Launches the worker function with a plain call, which saves starting Ray and importing PyTorch three times.
 
 A worker seeds its process's random generators and ends the process if a step hangs, so this is only for processes that
-raylm owns: the command line's, and a sweep's actors.
+raylm owns: the `raylm` command and a sweep's actors.
 """
 
 from functools import partial
@@ -45,11 +45,11 @@ def train_in_process(job: WorkerJob, data: WorkerData) -> WorkerResult:
     host_share = job.resources.compute_host_share(read_node_resources()) if job.resources.shares_nodes else 1.0
     torch.set_num_threads(job.resources.threads or count_cores())
     with (
-        record_failure(job.run),
+        record_failure(job.run_dir),
         explain_worker_errors(job, rank=0),
-        log_to_events(job.run.path, rank=0, is_driver=True),
+        log_to_events(job.run_dir.path, rank=0, is_driver=True),
     ):
-        store_history = partial(upload_history, job.run)
+        store_history = partial(upload_history, job.run_dir)
         result = train_worker(
             job,
             data,
@@ -61,5 +61,5 @@ def train_in_process(job: WorkerJob, data: WorkerData) -> WorkerResult:
             host_share=host_share,
             store_history=store_history,
         )
-    release_freed_memory()  # or the export's memory would come on top of it
+    release_freed_memory()  # otherwise, the export's memory would come on top of training's
     return result
