@@ -54,7 +54,7 @@ LOCAL_ENVIRONMENT = {
     _USAGE: "0",
 }
 WORKER_ENVIRONMENT = {
-    "OMP_WAIT_POLICY": "PASSIVE",  # busy waiting of threads makes a shared machine many times slower
+    "OMP_WAIT_POLICY": "PASSIVE",  # spinning threads make a shared machine many times slower
     "HF_HUB_DISABLE_PROGRESS_BARS": "1",  # applies to Transformers too
 }
 """Environment variables for training processes. They must be set before PyTorch is imported."""
@@ -62,17 +62,16 @@ _FALSE_ALARMS = (
     "PYTHON worker processes have been started on node",  # several runs on a machine with few cores
     "Task ServeController.graceful_shutdown failed",  # every `serve.shutdown()`
 )
-"""Messages that Ray would print on stdout. It reads their filter when it's imported, so that can't wait."""
+"""Harmless messages that Ray would print on stdout. The filter is set now because Ray reads it at import time."""
 # Needed with Ray 2.61. Drop a message once Ray no longer prints it in normal use.
 os.environ.setdefault("RAY_DEDUP_LOGS_SKIP_REGEX", "|".join(_FALSE_ALARMS))
 _LONGEST_SOCKET = "ray/session_2026-12-24_18-00-00_000000_4194304/sockets/plasma_store"
-"""Longest path of a socket of a Ray without dashboard, relative to RAY_TMPDIR. The last number is a process id."""
+"""The longest socket path that Ray creates without a dashboard, relative to RAY_TMPDIR. The last number is a PID."""
 
 _WAIT_NOTICE_S = 30
 """Seconds between log lines about a node that hasn't responded yet."""
 _GRACE_S = 10
-"""Seconds that this process has to end normally after its local Ray has died. Servers have less
-(serving/processes.py)."""
+"""Seconds this process gets to exit on its own after its local Ray dies. serving/processes.py gives servers less."""
 
 
 @contextmanager
@@ -101,7 +100,7 @@ def connect_to_ray(address: str | None, *, num_cpus: int | None = None) -> Itera
             "This process is already connected to a cluster, so the address local is ignored. Call "
             'raylm.connect("local") before you create a Dataset.'
         )
-    with _CONNECTIONS[-1] if _CONNECTIONS else nullcontext():  # without one, the user has connected
+    with _CONNECTIONS[-1] if _CONNECTIONS else nullcontext():  # empty if the user called ray.init
         yield ray
 
 
@@ -127,7 +126,7 @@ _CONNECT: ContextVar[Callable[[], object]] = ContextVar("connect", default=lambd
 
 
 class _Connection:
-    """A connection that several blocks use, such as calls in two threads. The last one that ends closes it."""
+    """A connection shared by several `with` blocks, possibly in different threads. The last block to exit closes it."""
 
     def __init__(self, context: AbstractContextManager[None]) -> None:
         self._context = context
@@ -147,7 +146,7 @@ class _Connection:
 
 
 _CONNECTIONS: list[_Connection] = []
-"""The open connections of this process. There are several only after a call of `ray.shutdown()` within a block."""
+"""This process's open connections. There's more than one only if `ray.shutdown()` was called inside a block."""
 
 
 @contextmanager
@@ -210,7 +209,7 @@ def _terminate() -> NoReturn:
 
 
 def has_died(gcs_address: str) -> bool:
-    """Returns whether Ray's GCS has closed its port, as it does immediately on SIGTERM. Its process may still exist."""
+    """Returns whether Ray's GCS has closed its port. After SIGTERM, that happens before its process exits."""
     host, _, port = gcs_address.rpartition(":")
     try:
         socket.create_connection((host.strip("[]"), int(port)), timeout=5).close()
@@ -231,7 +230,7 @@ def call_on_nodes(nodes: Iterable[str], function: Callable[..., T], *arguments: 
     Waits as long as a node is alive, because installing a runtime_env can take minutes.
 
     Returns:
-        The results by node id, except for lost nodes.
+        The results by node id. Nodes that have left the cluster are omitted.
 
     Raises:
         ClusterError: A node fails to install the runtime_env.
@@ -274,7 +273,7 @@ def start_actor(node: str, kind: type, *arguments: Any, **options: object) -> "A
 
 
 def get_results(references: "Iterable[ObjectRef]") -> list[Any]:
-    """Returns the results of Ray tasks. Raises their own errors, without Ray's wrapper."""
+    """Returns the results of Ray tasks. If a task failed, raises its original error instead of Ray's wrapper."""
     import ray
 
     try:
@@ -318,9 +317,9 @@ def uses_local_ray() -> bool:
 
 
 def count_usable_gpus() -> int:
-    """Returns the number of local GPUs that PyTorch can use. Ray would also count old GPUs and old drivers.
+    """Returns the number of local GPUs that PyTorch can use. Unlike Ray's count, it excludes outdated GPUs and drivers.
 
-    Imports PyTorch only if its build supports GPUs. The import takes seconds, and 200 MiB while a server runs.
+    Skips importing a CPU-only PyTorch, which would take seconds and hold 200 MiB for as long as a server runs.
     """
     if importlib.metadata.version("torch").endswith("+cpu"):
         return 0
@@ -383,8 +382,8 @@ def _start_local(ray: ModuleType, num_cpus: int) -> None:
 def make_shell_safe_python() -> str:
     """Returns a path to this Python that needs no quoting, through a link to its environment if necessary.
 
-    As of 2.61, Ray passes the path to bash unquoted, so no worker starts if it has a space. Setting `py_executable`
-    would miss Ray's own actors, and the libraries that vLLM puts in LD_PRELOAD, which has no quoting.
+    As of 2.61, Ray passes the path to bash unquoted, so no worker starts if it contains a space. Setting
+    `py_executable` wouldn't fix Ray's own actors, or the library paths that vLLM puts in LD_PRELOAD.
     """
     if shlex.quote(sys.executable) == sys.executable:
         return sys.executable

@@ -1,8 +1,8 @@
 """Decides which Ray cluster a command uses, and checks that this machine can reach it.
 
-The order is Ray's own, so that `ray.data` and raylm agree. Unlike Ray, raylm trusts the address that `ray start`
-recorded only while this user has a running node of that cluster. That rules out stale records and other users'
-clusters without any network traffic.
+Clusters are tried in the same order as in Ray, so that `ray.data` and raylm agree. Unlike Ray, raylm trusts the address
+that `ray start` recorded only while this user has a node running in that cluster. That rules out stale records and
+other users' clusters without any network traffic.
 """
 
 import os
@@ -16,16 +16,16 @@ LOCAL = "local"
 ADDRESS_VARIABLE = "RAY_ADDRESS"
 LOCAL_REMEDY = "To run without the cluster, set RAY_ADDRESS=local and give no other address."
 _TOKEN_ERRORS = ("AuthenticationError", "Unauthenticated", "InvalidAuthToken", "Unauthorized", "Forbidden")
-"""Texts in Ray's errors if a cluster rejects the token, over Ray's protocol or HTTP."""
+"""Substrings of the errors that Ray raises when a cluster rejects the token, over Ray's protocol or HTTP."""
 _JOB_REMEDY = "Submit the command as a job: ray job submit --address http://HOST:8265 --working-dir . -- raylm ..."
 
 
 def find_cluster(address: str | None) -> str | None:
     """Returns the address of the cluster to use, or None if there's none or the address is `local`.
 
-    That's `address`, then RAY_ADDRESS (which every Ray job has), then the cluster that this user started or joined with
-    `ray start`. `auto` insists on a cluster, and also finds one that has its own `--temp-dir`. A Ray instance that
-    another program started for itself is never chosen.
+    Tries `address`, then RAY_ADDRESS (set in every Ray job), then the cluster that this user started or joined with
+    `ray start`. `auto` requires a cluster, and also finds clusters started with a custom `--temp-dir`. Never chooses
+    a Ray instance that another program started for itself.
 
     Raises:
         ClusterError: The address is `auto`, and no cluster is running.
@@ -80,7 +80,7 @@ def make_no_cluster_error(where: str) -> ClusterError:
 
 
 def make_connection_error(address: str, error: BaseException) -> ClusterError:
-    """Returns the error for a failed connection. Only the cause of Ray's error shows that a token was rejected."""
+    """Returns the error for a failed connection. A rejected token shows up only in the chain of causes."""
     cause: BaseException | None = error
     while cause is not None:
         if any(sign in f"{type(cause).__name__}: {cause}" for sign in _TOKEN_ERRORS):
@@ -97,11 +97,11 @@ def make_connection_error(address: str, error: BaseException) -> ClusterError:
 
 
 def _resolve_dashboard_url(address: str) -> str:
-    """Returns `HOST:PORT` of the cluster behind the URL of a dashboard, and other addresses unchanged.
+    """Converts a dashboard URL to its cluster's `HOST:PORT`. Returns other addresses unchanged.
 
     Raises:
-        ClusterError: This machine isn't a node of that cluster. A port of this machine may be forwarded to another
-            cluster, so the host in the URL does not show that.
+        ClusterError: This machine isn't a node of that cluster. Even a localhost URL can lead to a remote cluster,
+            through a forwarded port.
     """
     if not address.startswith(("http://", "https://")):
         return address

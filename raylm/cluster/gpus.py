@@ -29,12 +29,12 @@ class GpuStatus:
 
     @property
     def is_busy(self) -> bool:
-        """Whether some program is working on it."""
+        """Whether a program is using this GPU, judging by its free VRAM."""
         return self.total_bytes - self.free_bytes > _MAX_IDLE_BYTES
 
 
 def read_visible_gpus() -> list[GpuStatus]:
-    """Returns the GPUs that this process may use, or an empty list if the driver doesn't tell their size."""
+    """Returns the GPUs that this process may use, or an empty list if the driver doesn't report their VRAM."""
     nvml = import_nvml()
     gpus = []
     with suppress(nvml.NVMLError), ExitStack() as stack:  # no driver, or GPUs that share the host's memory
@@ -53,9 +53,10 @@ def read_visible_gpus() -> list[GpuStatus]:
 
 
 def check_unused_gpus(setting: str, alternative: str) -> None:
-    """Raises ClusterError if a visible GPU would work with other packages, and warns if it's too old or broken.
+    """Explains why a visible GPU goes unused: raises ClusterError if the PyTorch build or driver is at fault, and warns
+    if the GPU is too old or broken.
 
-    Asks nvidia-smi, which can be given a timeout, and also lists the GPUs whose size `read_visible_gpus` can't tell.
+    Uses nvidia-smi because it can be given a timeout, and because it also lists GPUs that `read_visible_gpus` omits.
     """
     visible = os.environ.get("CUDA_VISIBLE_DEVICES")
     if visible in ("", "-1") or not shutil.which("nvidia-smi"):
@@ -73,7 +74,7 @@ def check_unused_gpus(setting: str, alternative: str) -> None:
 
 
 def select_visible(gpus: Sequence[GpuStatus], variables: Mapping[str, str]) -> list[GpuStatus]:
-    """Applies CUDA_VISIBLE_DEVICES to GPUs in NVML's order. The list ends at the first one that can't be identified."""
+    """Filters NVML's GPU list by CUDA_VISIBLE_DEVICES, stopping at the first entry that can't be matched to a GPU."""
     if "CUDA_VISIBLE_DEVICES" not in variables:
         return list(gpus)
     # By default, CUDA numbers different models by its own guess of their speed.
@@ -92,7 +93,7 @@ def select_visible(gpus: Sequence[GpuStatus], variables: Mapping[str, str]) -> l
 
 
 def list_avoided_gpus(gpus: Sequence[GpuStatus], variables: Mapping[str, str]) -> list[int]:
-    """Returns the indices of the busy GPUs that a local Ray instance doesn't get, since it would assign them like any
-    other. It gets them all if none is free, or if the user has chosen the GPUs."""
+    """Returns the indices of the busy GPUs to hide from a local Ray, which would otherwise treat them as free.
+    Hides nothing if every GPU is busy or the user has set CUDA_VISIBLE_DEVICES."""
     busy = [index for index, gpu in enumerate(gpus) if gpu.is_busy]
     return [] if "CUDA_VISIBLE_DEVICES" in variables or len(busy) == len(gpus) else busy

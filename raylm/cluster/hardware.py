@@ -24,7 +24,7 @@ class Gpu:
         memory_bytes: The VRAM that a new process can use.
         capability: CUDA's compute capability, such as (7, 5) for a T4.
         is_busy: Whether a program that Ray doesn't know about is using it.
-        idle_bytes: The VRAM without that program, if known.
+        idle_bytes: The VRAM that would be available without that program, or 0 if unknown.
     """
 
     name: str
@@ -36,13 +36,13 @@ class Gpu:
 
 @dataclass(frozen=True, slots=True)
 class Hardware:
-    """What the nodes that match a placement can offer.
+    """The GPUs and memory available on the nodes that match a placement.
 
     Attributes:
         gpu: The weakest GPU that Ray might assign. None if there are no GPUs, or their size is unknown.
-        free_gpus: For each node with GPUs, how many neither Ray nor other programs are using.
-        total_gpus: For the same nodes, how many there will be once Ray's other work has ended. Both counts are
-            0 if other programs use every GPU. Ray still assigns those, and `gpu` has the memory that's left.
+        free_gpus: For each GPU node, the number of GPUs that neither Ray nor another program is using.
+        total_gpus: For each GPU node, the number that will be free once Ray's other work ends. Both counts are 0 if
+            other programs are using every GPU. Ray still assigns busy GPUs, so `gpu` reflects their remaining VRAM.
         host_bytes: The smallest host memory among the nodes, or 0 if it's unknown.
         can_grow: Whether an autoscaler may add nodes.
     """
@@ -56,7 +56,7 @@ class Hardware:
 
 @dataclass(frozen=True, slots=True)
 class NodeStatus:
-    """What a node and Ray's scheduler report.
+    """One node's memory and GPUs, as reported by the node itself and by Ray's scheduler.
 
     Attributes:
         gpus: The GPUs that its workers can see, if their size is known.
@@ -71,7 +71,7 @@ class NodeStatus:
 
 
 def find_hardware(placement: Placement, *, use_gpu: bool) -> Hardware:
-    """Asks the connected cluster's matching nodes, or this machine if Ray isn't running.
+    """Returns the hardware of the matching cluster nodes, or of this machine if Ray isn't connected.
 
     Args:
         use_gpu: Whether to describe the nodes with GPUs. Otherwise, only the host memory of nodes with CPUs is read.
@@ -89,10 +89,10 @@ def find_hardware(placement: Placement, *, use_gpu: bool) -> Hardware:
 
 
 def summarize_nodes(nodes: Sequence[NodeStatus]) -> Hardware:
-    """Returns what these nodes can offer.
+    """Combines the nodes' statuses into one hardware summary.
 
-    Ray doesn't say which GPUs it has assigned, so the fullest ones are taken to be those. They'll be empty when Ray
-    assigns them again. Any other GPU may be assigned as it is, even if another program is using it.
+    Ray doesn't say which GPUs it has assigned, so this assumes they're the fullest ones. They count as empty, because
+    they will be when Ray reassigns them. Unassigned GPUs count with their current free VRAM, even if they're busy.
     """
     candidates: list[Gpu] = []
     free_gpus = []
@@ -117,7 +117,7 @@ def summarize_nodes(nodes: Sequence[NodeStatus]) -> Hardware:
 
 
 def _read_this_machine(num_gpus: int) -> NodeStatus:
-    """Returns the node that a local Ray instance would have."""
+    """Returns this machine's status as a local Ray instance would see it."""
     visible = read_visible_gpus() if num_gpus else []
     avoided = list_avoided_gpus(visible, os.environ)
     gpus = [gpu for index, gpu in enumerate(visible) if index not in avoided]
@@ -128,7 +128,7 @@ def _ask_nodes(nodes: Sequence[Node], use_gpu: bool) -> list[NodeStatus]:
     import ray
 
     ids = [node.id for node in nodes]
-    # Only a worker has the node's CUDA_VISIBLE_DEVICES, but host memory isn't worth starting one.
+    # Reading GPUs takes a worker, which has the node's CUDA_VISIBLE_DEVICES. This node's host memory can be read here.
     if not use_gpu and ids == [ray.get_runtime_context().get_node_id()]:
         return [_read_node(use_gpu)]
     try:

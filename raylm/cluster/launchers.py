@@ -15,7 +15,7 @@ _LAUNCHERS = {
 
 def check_launcher() -> None:
     """Raises ClusterError if a distributed launcher started this process, or if it's one of several `srun` tasks."""
-    if "RAY_RAYLET_PID" in os.environ:  # a Ray job or worker, which has the variables of whatever started its node
+    if "RAY_RAYLET_PID" in os.environ:  # Ray jobs and workers inherit the variables of whatever started their node
         return
     problem = "raylm starts its own workers, so it must run only once."
     for launcher, variable in _LAUNCHERS.items():

@@ -28,7 +28,7 @@ ACCELERATOR_PREFIX = "accelerator_type:"
 """Prefix of the resource that Ray gives to each node with GPUs, such as `accelerator_type:H100`."""
 ACCELERATOR_LABEL = "ray.io/accelerator-type"
 _ACCELERATOR_AMOUNT = 0.001
-"""Amount of this resource that Ray reserves for a process with an `accelerator_type`."""
+"""Amount of the accelerator resource that Ray reserves for a process with an `accelerator_type`."""
 _ROUNDING = 1e-9
 
 
@@ -70,7 +70,7 @@ class Placement:
 
     @property
     def selects_nodes(self) -> bool:
-        """Whether some nodes may not match."""
+        """Whether this placement restricts which nodes can be used."""
         return bool(self.accelerator_type or self.label_selector or self.resources)
 
     @property
@@ -90,7 +90,7 @@ class Placement:
         return {name: value for name, value in options.items() if value}
 
     def select(self, nodes: Iterable[Node]) -> list[Node]:
-        """Returns the nodes that have the accelerator, the labels, and the custom resources of one process."""
+        """Returns the nodes with the requested accelerator and labels, and enough custom resources for one process."""
         candidates = [node for node in nodes if node.count_slots(self.bundle)]
         if not self.label_selector:
             return candidates
@@ -122,7 +122,7 @@ class Placement:
         return ", ".join(parts)
 
     def describe_owner(self) -> str:
-        """Returns the beginning of a sentence about the resources of the matching nodes."""
+        """Returns `the cluster has` or `the nodes with ... have`, to start a sentence about resources."""
         return f"the nodes with {self.describe()} have" if self.selects_nodes else "the cluster has"
 
 
@@ -131,9 +131,9 @@ class Demand:
     """Identical processes that must run at the same time.
 
     Attributes:
-        noun: What one process is, such as `worker`.
+        noun: What to call a process in messages, such as `worker`.
         resources: CPUs and GPUs of each process, by Ray's names.
-        where: What the error names if they don't fit.
+        where: The setting to blame in the error if the processes don't fit.
         remedy: The advice in that error.
         group_size: Number of processes in each placement group.
     """
@@ -160,7 +160,7 @@ class GpuAddress:
     device: str
 
     def to_options(self, variables: Mapping[str, str]) -> dict[str, Any]:
-        """Returns the options for an actor with these environment variables that uses the GPU without reserving it."""
+        """Returns actor options that set `variables` and give the actor this GPU without reserving it."""
         visible = {"CUDA_VISIBLE_DEVICES": self.device, "RAY_EXPERIMENTAL_NOSET_CUDA_VISIBLE_DEVICES": "1"}
         return {
             "label_selector": {"ray.io/node-id": self.node_id},
@@ -200,13 +200,13 @@ def should_use_gpus(
     GPU. A GPU shortage never causes a CPU fallback. Warns if the selection leaves out all of the cluster's GPUs.
 
     Args:
-        noun: What one process is.
+        noun: What to call a process in messages.
         setting: The setting that chooses the device.
-        values: Its values for GPUs and for CPUs.
+        values: The setting's values that select GPUs and CPUs.
 
     Raises:
-        ClusterError: There's no GPU yet, but an autoscaler might add one. Asked for CPUs, it could rent a GPU node and
-            leave the GPUs idle. Or this machine has a GPU that the installed PyTorch can't use.
+        ClusterError: There's no GPU yet, but an autoscaler might add one (a request for CPUs could then rent a GPU node
+            and leave its GPUs idle). Also raised if this machine has a GPU that the installed PyTorch can't use.
     """
     selected = placement.select(nodes)
     selects_accelerator = not placement.label_selector.get(ACCELERATOR_LABEL, "!").startswith("!")
@@ -242,14 +242,14 @@ def plan_replica_gpus(
         gpus: GPUs per replica, which count only if they're used.
 
     Raises:
-        ClusterError: They don't fit, or `auto` can't choose.
+        ClusterError: The replicas don't fit, or `use_gpu="auto"` can't decide (see `should_use_gpus`).
     """
     if use_gpu == "auto":
         use_gpu = should_use_gpus(placement, nodes, noun=noun, setting="use_gpu")
     resources = {"CPU": cpus, "GPU": gpus if use_gpu else 0}
     remedy = "Lower num_replicas or the replica size, or select other nodes."
     raise_or_wait(find_shortage([Demand(noun, count, resources, placement, "num_replicas", remedy)], nodes), nodes)
-    if use_gpu:  # other programs may use them, and Ray waits silently
+    if use_gpu:  # if other programs hold the GPUs, Ray waits without saying so
         logger.info("waiting for %s with %s each", format_count(count, noun), format_count(gpus, "GPU"))
     return use_gpu
 
@@ -318,7 +318,7 @@ def _compare_slots(demand: Demand, nodes: set[Node]) -> ClusterError | None:
 
 
 def _describe_nodes(nodes: Iterable[Node]) -> str:
-    """Returns the labels and custom resources of nodes, without those that only identify a node."""
+    """Describes the nodes' labels and custom resources, omitting per-node identifiers."""
     kinds: Counter[str] = Counter()
     for node in nodes:
         labels = {name: value for name, value in sorted(node.labels.items()) if name != "ray.io/node-id"}

@@ -1,8 +1,8 @@
 """Wraps every private Ray API that raylm uses, each with its reason. Works on Ray 2.58 to 2.61.
 
-Unless it names another condition, a wrapper can go once the oldest supported Ray has a public way to do the same.
-Read this file when Ray is upgraded. `make lint` fails if another file uses a private part of Ray.
-Ray is imported in the functions, so importing this module takes no time. Numbers such as #60134 are issues and pull
+Remove a wrapper once the oldest supported Ray has a public equivalent, unless its docstring gives another condition.
+Review this file when upgrading Ray. `make lint` fails if another file uses a private part of Ray.
+Ray is imported inside the functions, so this module imports quickly. Numbers such as #60134 are issues and pull
 requests at https://github.com/ray-project/ray.
 """
 
@@ -49,7 +49,7 @@ _REPLICA_OPTIONS = (
 
 
 def has_started_ray() -> bool:
-    """Returns whether this process started the connected Ray. The public context is the same for an existing one."""
+    """Returns whether this process started the Ray instance it's connected to. No public API reveals this."""
     from ray._private import worker
 
     return bool(worker._global_node and worker._global_node.is_head())
@@ -57,8 +57,10 @@ def has_started_ray() -> bool:
 
 @contextmanager
 def keep_sigterm_handler() -> Iterator[None]:
-    """Restores the SIGTERM handler after `ray.init` connects. If there was none, keeps Ray's Python handler, which
-    exits. Starts local Ray outside this process group, because `timeout`, Slurm and shells signal the whole group.
+    """Keeps `ray.init` from replacing this process's SIGTERM handler, and starts a local Ray in other process groups.
+
+    If there was no handler, Ray's Python handler stays, which exits the process. The separate groups protect Ray from
+    `timeout`, Slurm and shells, which signal a whole group.
 
     While it connects, Ray's core installs a handler that prints a stack trace and aborts
     (RayLog::InstallFailureSignalHandler, #64830). SIGTERM is blocked until the previous handler is restored, but not
@@ -99,7 +101,7 @@ def ignore_uv_run() -> Iterator[None]:
     """Makes `ray.init` give its workers this process's environment, even under `uv run`.
 
     Ray would upload the working directory and have uv build the environment again, which only helps on other machines.
-    Its switch is an environment variable that's read at import, before we know whether Ray will be local (#53060).
+    The environment variable that disables this is read at import, before we know whether Ray will be local (#53060).
     """
     from ray._private import ray_constants
 
@@ -129,7 +131,7 @@ def stop_failed_node(error: Exception) -> None:
 
 
 def read_started_cluster_address(temp_dir: str | None = None) -> str | None:
-    """Returns the address that `ray start` has recorded in a folder, by default Ray's. No public function reads it."""
+    """Returns the address that `ray start` recorded in `temp_dir` (default: Ray's). No public function reads it."""
     from ray._private.utils import read_ray_address
 
     with suppress(OSError, ValueError):  # all users share the folder
@@ -153,7 +155,7 @@ class Raylet:
 
 
 def list_raylets() -> list[Raylet]:
-    """Returns the nodes that run on this machine. Without a connection, only their command lines describe them."""
+    """Returns this machine's running Ray nodes. Parses their command lines, since Ray's API needs a connection."""
     import psutil
 
     raylets = []
@@ -168,13 +170,13 @@ def list_raylets() -> list[Raylet]:
 
 
 def fetch_session_name(dashboard_url: str) -> str:
-    """Returns the name of the cluster behind a dashboard. Ray's client for jobs does not return it, and only a private
-    function finds the token.
+    """Returns the session name of the cluster behind a dashboard. Ray's job client doesn't expose it, and the auth
+    token for a direct request is only available from a private function.
 
     Raises:
         OSError: The request fails.
-        ValueError: Another program responds.
-        KeyError: Another program responds.
+        ValueError: The response isn't JSON.
+        KeyError: The response has no session name.
     """
     from urllib.request import ProxyHandler, Request, build_opener
 
@@ -193,15 +195,15 @@ def read_from_cluster(key: bytes) -> bytes | None:
 
 
 def write_to_cluster(key: bytes, value: bytes) -> None:
-    """Stores a value in the key-value store of the head node, where Serve stores its own state too. The public
-    alternative, a detached actor, would lose the value with its node. #18688 asked to make the store public."""
+    """Stores a value in the head node's key-value store, where Serve also keeps its state. The public alternative, a
+    detached actor, would lose the value if its node died. #18688 asked to make the store public."""
     from ray.experimental.internal_kv import _internal_kv_put
 
     _internal_kv_put(key, value, overwrite=True, namespace=b"raylm")
 
 
 def describe_selector_problem(selector: dict[str, str]) -> str | None:
-    """Returns why Ray would refuse a label selector, or None. Ray itself checks it only when a process starts."""
+    """Returns why Ray would reject a label selector, or None. Ray only validates selectors when a process starts."""
     from ray._private.label_utils import validate_label_selector
 
     return validate_label_selector(selector)
@@ -234,17 +236,17 @@ def import_nvml() -> ModuleType:
 
 
 def keep_sigint_handler(trainer: "TorchTrainer") -> None:
-    """Stops a trainer from installing its Ctrl-C handler, which aborts without a checkpoint (#53600). There is no
-    setting."""
+    """Stops a trainer from installing its Ctrl-C handler, which aborts without a checkpoint (#53600). Ray has no
+    setting for this."""
     vars(trainer)["_register_sigint_handler"] = lambda controller: None
 
 
 def skip_placement_group_cleaner(trainer: "TorchTrainer") -> None:
     """Keeps a trainer from starting the actor that asks the dashboard whether its controller is alive (#58515).
 
-    Without a dashboard, that actor sends Ray's token to whoever listens on port 8265. If that's another cluster, it
-    doesn't know the controller, and the actor takes the running workers' resources away. Remove this once the actor
-    works without a dashboard, which it doesn't in Ray 2.61.
+    Without a dashboard, that actor sends Ray's token to whoever listens on port 8265. If another cluster answers,
+    it won't know the controller, so the actor releases the running workers' resources. Remove this once the actor works
+    without a dashboard, which it doesn't in Ray 2.61.
     """
     from ray.train.v2._internal.callbacks.placement_group_callback import PlacementGroupCleanerCallback
 
@@ -256,8 +258,8 @@ def skip_placement_group_cleaner(trainer: "TorchTrainer") -> None:
 def limit_elastic_workers(trainer: "TorchTrainer", limit: Callable[[int, int], int]) -> None:
     """Makes an elastic trainer pass its proposed and current worker counts to `limit`, and use the result.
 
-    Ray Train counts the workers that fit on all nodes, whatever the label selector and the placement strategy are. It
-    would then wait forever for workers that it cannot place. Remove this once it considers both; Ray 2.61 doesn't.
+    Ray Train counts the workers that fit on all nodes, ignoring the label selector and the placement strategy, and
+    then waits forever for workers that it can't place. Remove this once it considers both; Ray 2.61 doesn't.
     """
     from ray.train.v2._internal.execution.scaling_policy import ElasticScalingPolicy
 
@@ -285,15 +287,15 @@ def limit_elastic_workers(trainer: "TorchTrainer", limit: Callable[[int, int], i
 
 
 def read_free_resources() -> dict[str, dict[str, float]]:
-    """Returns the free resources of each node, by its id. Ray's public function has only their sum (#60134)."""
+    """Returns each node's free resources by node id. Ray's public function only gives the cluster total (#60134)."""
     from ray._private.state import available_resources_per_node
 
     return dict(available_resources_per_node())
 
 
 def make_controller_callback(report: Callable[[bool], None]) -> "ControllerCallback":
-    """Returns a callback for Ray Train that calls `report` with whether the controller waits for workers, several times
-    a minute while it does. Public callbacks are called only after the workers have started."""
+    """Returns a Ray Train callback that tells `report` whether the controller is waiting for workers. It fires several
+    times a minute during the wait, whereas public callbacks only fire once the workers have started."""
     from ray.train.v2._internal.execution.callback import ControllerCallback
 
     class ReportState(ControllerCallback):
@@ -324,10 +326,10 @@ def is_node_draining() -> bool:
 
 
 def watch_trial_errors(scheduler: "TrialScheduler", on_error: "Callable[[Trial, Exception], None]") -> None:
-    """Calls `on_error` before Tune decides whether to restart a trial, which it would do after any kind of error.
+    """Calls `on_error` when a trial fails, early enough to veto the restart that Tune attempts after any error.
 
-    Also keeps the experiment alive when Ray's memory monitor kills an actor, whose error Tune doesn't expect. The
-    scheduler is the only object to which Tune passes its controller.
+    Also keeps the experiment alive when Ray's memory monitor kills an actor, an error that Tune doesn't expect. Hooks
+    into the scheduler because that's the only object that receives Tune's controller.
     """
     from ray.exceptions import RayActorError, RayTaskError
 
@@ -350,8 +352,8 @@ def watch_trial_errors(scheduler: "TrialScheduler", on_error: "Callable[[Trial, 
 
 
 def read_tune_arguments(instance: object) -> dict[str, Any]:
-    """Returns the arguments of a searcher, a scheduler or one of their parts, as far as it keeps them in attributes of
-    the same name, with or without an underscore. Ray Tune has no public way to read them."""
+    """Recovers the constructor arguments of a searcher, a scheduler or one of their components from attributes of the
+    same name, with or without a leading underscore. Ray Tune has no public way to read them."""
     attributes = {name.removeprefix("_"): value for name, value in getattr(instance, "__dict__", {}).items()}
     bases = type(instance).__mro__
     if any(base.__name__ == "AsyncHyperBandScheduler" for base in bases):
@@ -382,7 +384,7 @@ class DeploymentTarget:
 
 
 def read_deployment_target(deployment: str, application: str) -> DeploymentTarget:
-    """Returns the target of a deployment. The public status has neither its arguments nor its version."""
+    """Returns the settings that Serve starts a deployment's replicas with. The public status lacks them."""
     client = _find_serve_client()
     assert client is not None
     info, _ = client.get_deployment_info(deployment, application)
@@ -390,8 +392,8 @@ def read_deployment_target(deployment: str, application: str) -> DeploymentTarge
 
 
 def read_pickled_kwargs(deployment: str, application: str) -> bytes:
-    """Returns the keyword arguments of a deployment's constructor without unpickling them, which would run the code of
-    another program. Empty if the deployment no longer exists. The public status doesn't have them."""
+    """Returns a deployment's constructor kwargs still pickled, since unpickling could run another program's code.
+    Empty if the deployment no longer exists. The public status doesn't include them."""
     client = _find_serve_client()
     if client is None:
         return b""
@@ -422,13 +424,13 @@ def set_deployment_options(deployment: "Deployment", **options: Any) -> "Deploym
 
 
 def is_serve_running() -> bool:
-    """Returns whether Serve is running on the connected cluster. `serve.status` alone would query a cached instance
-    that another program has shut down, which this makes it forget."""
+    """Returns whether Serve is running on the connected cluster. Also drops the cached client if another program has
+    shut Serve down, so that `serve.status` won't query a dead instance."""
     return _find_serve_client() is not None
 
 
 def make_haproxy_additions(backend_rules: str) -> dict[str, str]:
-    """Returns Serve controller variables that add lines to HAProxy's configuration, with these rules in each backend.
+    """Returns Serve controller variables that inject lines into HAProxy's config, including per-backend rules.
 
     Ray has no setting for such lines, so they're appended to settings that Ray copies to the right place.
     """
@@ -444,15 +446,15 @@ def make_haproxy_additions(backend_rules: str) -> dict[str, str]:
 def stream_over_grpc(handle: "DeploymentHandle") -> "DeploymentHandle":
     """Returns a handle that streams over gRPC, which takes half the CPU time of a Ray object per message.
 
-    Every replica has this port open anyway, behind Ray's token. RAY_SERVE_USE_GRPC_BY_DEFAULT would have to be set in
-    the user's process, which creates the handle.
+    Every replica already has its gRPC port open, protected by Ray's token. The public switch,
+    RAY_SERVE_USE_GRPC_BY_DEFAULT, would have to be set in the user's process, which creates the handle.
     """
     return handle.options(stream=True, _by_reference=False)
 
 
 def find_http_options() -> "HTTPOptions | None":
-    """Returns the options of the running Serve's proxy, or None if Serve does not run. No public function returns
-    them without starting Serve."""
+    """Returns Serve's HTTP options, or None if Serve isn't running. No public function returns them without starting
+    Serve."""
     client = _find_serve_client()
     return client.http_config if client else None
 
@@ -476,6 +478,6 @@ def _find_serve_client() -> "ServeControllerClient | None":
 
 
 def copy_with_own_context(dataset: "Dataset") -> "Dataset":
-    """Returns a copy of a Dataset whose DataContext can be changed. Datasets that are derived with public methods share
-    the context of the original."""
+    """Returns a copy of a Dataset whose DataContext can be changed. Datasets derived through public methods share
+    the original's context."""
     return type(dataset).copy(dataset, _deep_copy=True)

@@ -1,8 +1,8 @@
 """Support for running under `ray job submit`, where the working directory is temporary and shutdown has a deadline.
 
 Ray unpacks `--working-dir` into a folder whose name is a hash of all files, and deletes it after the job. Workers need
-absolute paths into this folder. Records that outlast the job get paths relative to it instead, which are valid in the
-next job and in the folder from which the job was submitted.
+absolute paths into this folder. Files that outlive the job store relative paths instead, which also work in the next
+job and in the folder that the job was submitted from.
 """
 
 import logging
@@ -28,7 +28,7 @@ _JOB_PATH = re.compile(r"/.*?/runtime_resources/working_dir_files/[^/]+(?:/(?P<r
 def read_stop_wait_s() -> int | None:
     """Returns the seconds after which `ray job stop` kills this process, or None if it is not the driver of a job.
 
-    The driver inherits the variable from the job's supervisor, which applies it.
+    The job's supervisor enforces this timeout, and the driver inherits the supervisor's environment variable.
     """
     if not is_ray_job():
         return None
@@ -52,7 +52,7 @@ def exclude_from_uploads(folder: Path) -> None:
 
 
 def suggest_upload(path: str | Path) -> str:
-    """Returns advice for a missing file if it should be in a job's working directory, or else ""."""
+    """Returns a hint about upload rules for a file that's missing from a job's working directory, or "" otherwise."""
     local = os.path.expanduser(path)
     if "://" in local or not is_in_job_folder(local):
         return ""
@@ -63,8 +63,8 @@ def suggest_upload(path: str | Path) -> str:
 
 
 def make_job_paths_relative(value: Any) -> Any:
-    """Makes the paths in a JSON value relative to the working directory of a job, if they are in it. Also works in the
-    workers of the job, and for `file.py:name`."""
+    """Rewrites any paths into a job's working directory as relative paths, throughout a JSON value. Also handles
+    `file.py:name`, and works in the job's workers too."""
     if isinstance(value, Mapping):
         return {key: make_job_paths_relative(inner) for key, inner in value.items()}
     if isinstance(value, list | tuple):
@@ -76,10 +76,10 @@ def make_job_paths_relative(value: Any) -> Any:
 
 
 def check_outlasts_job(output: str | Path, setting: str, *, is_default: bool = False) -> None:
-    """Raises RunDirError if Ray would delete an output with the working directory of a job.
+    """Raises RunDirError if an output is inside a job's working directory, which Ray deletes afterward.
 
     Args:
-        setting: Its name in the message.
+        setting: The setting to name in the message.
         is_default: Whether the files are written by default, like evaluation results. If so, it only warns.
     """
     path = os.path.abspath(Path(output).expanduser())
