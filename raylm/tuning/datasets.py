@@ -22,7 +22,7 @@ from raylm.utils.keys import compute_key
 logger = logging.getLogger(__name__)
 
 _MAX_DATASETS = 16
-"""Datasets that stay in memory. Trials read any others from the cache."""
+"""How many prepared datasets stay in memory. Trials read the rest from the cache."""
 _SPEED_METRICS = ("train/tokens_per_second", "train/mfu", "train/step_s", "train/data_wait_s")
 
 PlanTrial = Callable[[Settings, TrainConfig, PreparedData], None]
@@ -42,6 +42,8 @@ class SweepData:
         """Prepares the data of sample trials, and passes each to `plan_trial`.
 
         Args:
+            samples: The trials from `TrialConfigs.check`.
+            scratch: A temporary folder for the prepared data.
             always_on_ray: See `prepare_data`.
 
         Raises:
@@ -53,13 +55,15 @@ class SweepData:
         self._datasets: dict[str, PreparedData] = {}
         self._first_settings, _ = samples[0]
         self._batch_size: int | None = None
-        """`auto` for the smallest dataset. All trials use it, or a search over the data would change two things."""
+        """The smallest `auto` batch size among the samples. All trials share it, so that searching over datasets
+        doesn't vary the batch size too."""
         self._num_epochs = 0.0
-        """If the batch size is searched, the `auto` epochs for all trials. Larger batches would otherwise get more."""
+        """The epoch count that replaces `auto` in every trial when the batch size is searched. Otherwise, larger
+        batches would get more epochs."""
         varies_batch_size = len({resolved.config.training.global_batch_size for _, resolved in samples}) > 1
         self._scored_rows = ""
         self._parents = {model.name: model for _, run in samples for model in run.parents.values() if model.run}
-        for parent in self._parents.values():  # with links in every trial, a copy of the sweep would be huge
+        for parent in self._parents.values():  # not linked into each trial, which would bloat a copy of the sweep
             logger.info("this sweep needs %s, so don't replace or delete it yet", parent)
         self._fingerprints: list[tuple[TrainConfig, dict[str, str]]] = []
         for settings, resolved in samples:
@@ -83,7 +87,7 @@ class SweepData:
                 self._datasets[key] = data
 
     def compute_fingerprint(self) -> dict[str, str]:
-        """Returns a digest of each input that the trials are trained or scored on, by its name in messages."""
+        """Returns a digest of each training and scoring input, keyed by the name that error messages use for it."""
         digests = {"the data behind the metric": {self._scored_rows}}
         for config, data_fingerprint in self._fingerprints:
             for name, digest in (fingerprint_inputs(config) | data_fingerprint).items():
@@ -103,7 +107,7 @@ class SweepData:
         return data
 
     def _reuse(self, config: TrainConfig) -> PreparedData | None:
-        """Returns a prepared dataset with this trial's steps, unless the trial has to read rows that it lacks."""
+        """Returns already prepared data with this trial's step settings, or None if the trial must prepare its own."""
         data = self._datasets.get(compute_data_key(config))
         if data is None:
             return None
@@ -120,7 +124,7 @@ class SweepData:
     def _check_rows(self, settings: Settings, config: TrainConfig, data: PreparedData) -> None:
         metric = config.checkpoint.metric
         digest = digest_scored_rows(config, data)
-        if metric.startswith("train/") and metric not in _SPEED_METRICS:  # it's measured on single batches
+        if metric.startswith("train/") and metric not in _SPEED_METRICS:  # these metrics depend on the batch
             steps = choose_steps(config, data.table, scale=data.scale)
             length = (steps.batch_size, steps.num_epochs, steps.max_steps)
             digest = compute_key(data.table.compute_digest(), steps.shuffle, steps.seed, length)

@@ -1,4 +1,4 @@
-"""Gives a sweep's trials the fewest GPUs that they fit on, so that many run at a time, and checks their disk."""
+"""Gives each trial the fewest GPUs it fits on, so that more trials run at once, and checks the sweep's disk space."""
 
 import logging
 from dataclasses import dataclass, replace
@@ -28,7 +28,7 @@ def find_trial_machines(config: TrainConfig, resources: Resources) -> Machines:
 
 @dataclass(frozen=True, slots=True)
 class TrialFiles:
-    """A sample trial's disk space: for one checkpoint, for the ones that it keeps, at its peak, and for its export."""
+    """A sample trial's disk usage: one checkpoint, all kept checkpoints, the peak during training, and the export."""
 
     config: TrainConfig
     checkpoint_bytes: int
@@ -71,13 +71,15 @@ class TrialPlanner:
         self.samples.append(TrialFiles(config, checkpoint_bytes, need.final_bytes, need.training_bytes, export_bytes))
 
     def check_disk(self, recorder: TrialRecorder, concurrency: int) -> None:
-        """Checks for room for the running and the kept trials' checkpoints, one being written, and the export.
+        """Checks that the disk has room for the running and kept trials' checkpoints, a checkpoint in progress, and
+        the export.
 
-        It's unknown which trials will run together or win, so they count as the smallest sample, except for one trial
-        of a new sweep. Each trial checks again when it starts, and so does the export.
+        There's no telling which trials will overlap or win, so each is assumed to be as small as the smallest sample.
+        A new sweep also assumes one trial as large as the largest. Trials and the export check again when they start.
 
         Raises:
-            RunDirError: The downloads, one checkpoint per kept trial and the export don't fit. The rest only warns.
+            RunDirError: There's no room for the downloads, one checkpoint per kept trial, and the export. Other
+                shortages only log a warning.
         """
         pending = recorder.list_pending(concurrency)
         if not pending or not self.samples:

@@ -30,8 +30,8 @@ class TrialGroup:
     Attributes:
         settings: Their settings by dotted key, without the seed.
         trials: Their numbers, best first.
-        states: Such as `2 finished, 1 failed`.
-        values: The metric for each seed that counts, best first.
+        states: A count of their states, such as `2 finished, 1 failed`.
+        values: The metric for each seed that's included in the mean, best first.
         value: The mean of `values`.
         step_s: Median seconds per training step.
         optimizer_bytes: Size of the optimizer's state, counted once however many workers share or copy it.
@@ -58,7 +58,7 @@ class Ranking:
     Attributes:
         groups: All settings that were tried, best first.
         rows: The top ten groups, or each optimizer's best if there are several.
-        notes: What to know before trusting the winner.
+        notes: Caveats about the ranking, such as a best learning rate at the edge of its range.
     """
 
     metric: str
@@ -112,7 +112,7 @@ def build_ranking(trials: Collection[Trial], metric: str, mode: str, space: Spac
 
 
 def label_settings(settings: Settings, groups: Sequence[TrialGroup]) -> dict[str, str]:
-    """Formats settings for display. The user's code loses its folder or module, unless that tells it from another."""
+    """Formats settings for display. Omits the folder or module of user code, unless two labels would then clash."""
     labels = {}
     for key, value in settings.items():
         text = format_value(value)
@@ -124,7 +124,7 @@ def label_settings(settings: Settings, groups: Sequence[TrialGroup]) -> dict[str
 
 
 def read_positive_number(settings: Settings, key: str) -> float | None:
-    """Returns a setting's value if it has a place on a log scale."""
+    """Returns a setting's value if it's a positive number (and so fits on a log scale), or else None."""
     value = settings.get(key)
     return value if isinstance(value, int | float) and not isinstance(value, bool) and value > 0 else None
 
@@ -134,7 +134,7 @@ def _remove_seed(settings: Settings) -> Settings:
 
 
 def _select_seeds(trials: Sequence[Trial]) -> list[Trial]:
-    """Returns the trials to average: one per seed, and none that was cut short if another has finished."""
+    """Returns the trials to average, one per seed. Uses only finished trials if there are any."""
     scored = [trial for trial in trials if trial.reports and trial.state != "failed"]
     by_seed: dict[object, Trial] = {}
     for trial in [trial for trial in scored if trial.state == "finished"] or scored:
@@ -171,8 +171,8 @@ def _describe_edges(leaders: Iterable[TrialGroup], groups: Sequence[TrialGroup],
 
 
 def _find_edge(leader: TrialGroup, groups: Sequence[TrialGroup], space: Space) -> str | None:
-    """Returns `low` or `high` if a group's learning rate is at that end of the ones tried from the same range. A rate
-    whose trial failed counts as tried, because it has probably diverged."""
+    """Returns `low` or `high` if the leader's learning rate is at that end of the rates tried from its range. Failed
+    trials count as tried, because they probably diverged."""
     dimensions = space.get(LEARNING_RATE_KEY, ())
     range_keys = {OPTIMIZER_KEY, *find_dependencies(dimensions)}
     peers = [one for one in groups if all(one.settings.get(key) == leader.settings.get(key) for key in range_keys)]
@@ -192,7 +192,7 @@ def _describe_noise(groups: Sequence[TrialGroup], metric: str) -> list[str]:
     scored = [group for group in groups if group.values]
     if len(scored) < 2:
         return []
-    for group in scored:  # the best one, because seeds matter more in runs that nearly diverge
+    for group in scored:  # use the best group with several seeds, since nearly diverging runs overstate the noise
         if group.spread is not None:
             numbers = ", ".join(map(str, sorted(group.trials)))
             return [

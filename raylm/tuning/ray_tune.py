@@ -1,7 +1,7 @@
 """Runs a sweep's trials on Ray Tune, which calls the searcher and the scheduler.
 
-A resumed sweep is a new experiment. It begins with the earlier trials, which repeat their stored reports
-(trainable.py), so no pickle is ever restored.
+Resuming a sweep starts a new Tune experiment, in which the earlier trials replay their stored reports (trainable.py).
+That way, no pickle is ever restored.
 """
 
 import logging
@@ -46,7 +46,7 @@ _TUNE_ENVIRONMENT = {
 def run_on_tune(
     recorder: TrialRecorder, data: SweepData, resources: Resources, machines: Machines, concurrency: int
 ) -> None:
-    """Runs trials until the search or the budget ends. Raises RaylmError, and errors of a searcher or scheduler."""
+    """Runs trials until the search or the budget ends. Raises RaylmError, or a searcher's or scheduler's error."""
     configs = recorder.configs
     searcher = ResumingSearcher(recorder)
     numbers = searcher.numbers
@@ -87,8 +87,8 @@ def run_on_tune(
 
 
 def _keep_earlier_decisions(scheduler: TrialScheduler) -> None:
-    """Lets a scheduler learn from stored reports, but decide only on new ones. Stored reports can arrive in another
-    order, in which it would stop a trial that it had let continue."""
+    """Lets a scheduler learn from replayed reports, but ignores its decisions about them. They can arrive in a
+    different order than before, which could make it stop a trial that it originally let continue."""
     decide = scheduler.on_trial_result
     overruled: set[Trial] = set()  # a scheduler expects no more reports from a trial that it has stopped
 
@@ -106,8 +106,8 @@ def _keep_earlier_decisions(scheduler: TrialScheduler) -> None:
 
 
 def request_resources(configs: TrialConfigs, resources: Resources, settings: Settings) -> tune.PlacementGroupFactory:
-    """Returns what a trial's actor holds: its worker's resources, or nothing if it only starts Ray Train's workers."""
-    with suppress(RaylmError):  # the trial reports it
+    """Returns the resources for a trial's actor: one worker's if it trains itself, or almost none with Ray Train."""
+    with suppress(RaylmError):  # the trial will report an invalid config when it starts
         config = configs.build(0, settings)
         if trains_in_actor(config):
             placement = config.cluster.placement
@@ -119,8 +119,8 @@ def request_resources(configs: TrialConfigs, resources: Resources, settings: Set
 class ResumingSearcher(Searcher):
     """Wraps the sweep's searcher, like Tune's `ConcurrencyLimiter`, to suggest the earlier trials first.
 
-    The searcher is asked for these trials too. If it suggests something else this time, that point is dropped, and the
-    searcher learns the trial's result from `add_evaluated_point`.
+    The wrapped searcher is still asked for a suggestion for each earlier trial. If the suggestion doesn't match the
+    trial, it's discarded, and the searcher gets the trial's result through `add_evaluated_point` instead.
     """
 
     def __init__(self, recorder: TrialRecorder) -> None:
@@ -156,13 +156,13 @@ class ResumingSearcher(Searcher):
         return recorder.trials[number].settings
 
     def on_trial_result(self, trial_id: str, result: TuneResult) -> None:
-        """Passes a report on."""
+        """Forwards a report to the wrapped searcher, if it suggested this trial."""
         if trial_id in self._suggested:
             self._searcher.on_trial_result(trial_id, result)
 
     def on_trial_complete(self, trial_id: str, result: TuneResult | None = None, error: bool = False) -> None:
-        """Passes on the trial's best report, by which it's ranked. A failed trial gets the worst value: without
-        one, TPE would try settings that diverge more often than others."""
+        """Forwards the trial's best report to the wrapped searcher. A failed trial gets the worst possible value, or
+        TPE would keep favoring settings that diverge."""
         trial = self._recorder.trials[self.numbers[trial_id]]
         best = None if error else trial.find_best_report(self.metric, self.mode)
         if trial_id not in self._suggested:
@@ -176,4 +176,4 @@ class ResumingSearcher(Searcher):
             self._searcher.on_trial_complete(trial_id, {self.metric: worst}, error=True)
 
     def save(self, checkpoint_path: str) -> None:
-        """Does nothing, because the trials' folders are the state."""
+        """Does nothing, because all state is stored in the trials' folders."""

@@ -28,9 +28,10 @@ from raylm.tuning.trials import Trial, TuneResult, find_best, read_trials, write
 logger = logging.getLogger(__name__)
 
 _ACTOR_START_S = 60
-"""How long a sweep whose budget is spent still waits for an actor to repeat earlier reports."""
+"""Seconds to wait, once the budget is spent, for an actor to start and replay its trial's stored reports."""
 _MAX_FAILURES = 8
-"""Trials in a row that may fail without a report if only time or tokens limit the sweep, which they hardly use."""
+"""How many trials in a row may fail before their first report. Only applies without a trial limit, since such failures
+barely use up a time or token budget."""
 
 
 class TrialRecorder(JsonLoggerCallback):
@@ -39,7 +40,16 @@ class TrialRecorder(JsonLoggerCallback):
     def __init__(
         self, configs: TrialConfigs, cluster: ClusterConfig, fingerprint: dict[str, str], *, retry_failed: bool
     ) -> None:
-        """Reads the earlier trials. Raises DataError if their inputs don't match `fingerprint`."""
+        """Loads any earlier trials from the sweep's folder.
+
+        Args:
+            cluster: The trials' cluster settings, for the start timeout and the restart limit.
+            fingerprint: Digests of the sweep's inputs, from `SweepData.compute_fingerprint`.
+            retry_failed: Whether to rerun trials that failed earlier.
+
+        Raises:
+            DataError: An input has changed since the earlier trials ran.
+        """
         super().__init__()
         self.configs = configs
         self.trials = read_trials(configs.sweep_dir)
@@ -75,7 +85,8 @@ class TrialRecorder(JsonLoggerCallback):
         return has_room and not self._is_over()
 
     def list_pending(self, concurrency: int) -> list[int]:
-        """Returns the numbers of the trials that are sure to train. Time or tokens may run out after the first ones."""
+        """Returns the numbers of the trials still to train. With a time or token budget, returns only the first
+        `concurrency` trials, since the rest may never start."""
         if self._is_over():
             return []
         states = ("unfinished", "failed") if self._retries_failed else ("unfinished",)
@@ -90,10 +101,12 @@ class TrialRecorder(JsonLoggerCallback):
         logger.info("stopping the sweep once its trials have saved their checkpoints")
 
     def on_step_end(self, iteration: int, trials: list[TuneTrial], **info: object) -> None:
-        """Stops the trials once the sweep is over. Tune would kill them after 10 s, even while they write a checkpoint.
+        """Asks the trials to stop once the sweep is interrupted or out of budget, and stops Tune after they have.
+
+        Stopping Tune first would kill them after 10 s, even in the middle of writing a checkpoint.
 
         Raises:
-            ClusterError: No trial gets its resources.
+            ClusterError: No trial got its resources within the start timeout.
         """
         idle_s = time.monotonic() - self._last_active
         if any(trial.status == TuneTrial.RUNNING for trial in trials):
@@ -110,7 +123,7 @@ class TrialRecorder(JsonLoggerCallback):
                 (self.configs.trial_dir(number) / STOP_FILE).touch()
 
     def on_trial_start(self, iteration: int, trials: list[TuneTrial], trial: TuneTrial, **info: object) -> None:
-        """Runs before the first step of a trial's actor."""
+        """Starts tracking a trial before its first step, or tells it not to train if the sweep is over."""
         self.log_trial_start(trial)
         stored = self.trials[int(str(trial))]
         run_dir = self.configs.trial_dir(stored.number)
@@ -141,11 +154,11 @@ class TrialRecorder(JsonLoggerCallback):
             super().log_trial_result(iteration, trial, result)
 
     def on_trial_complete(self, iteration: int, trials: list[TuneTrial], trial: TuneTrial, **info: object) -> None:
-        """Ends a trial."""
+        """Logs the trial's result, ends its trackers and deletes checkpoints that are no longer needed."""
         self._end(trial, self.trials[int(str(trial))])
 
     def note_error(self, trial: TuneTrial, error: Exception) -> None:
-        """Remembers an error's reason, and keeps Tune from restarting the trial if that can't help."""
+        """Records why a trial failed, and keeps Tune from restarting it if it would only fail again."""
         run = RunDir(self.configs.trial_dir(int(str(trial))))
         free_placement_group(run)
         attempts = read_attempts(run.path)
@@ -160,13 +173,13 @@ class TrialRecorder(JsonLoggerCallback):
             self._reasons[trial] = describe_lost_workers([cause], run)
 
     def on_trial_recover(self, iteration: int, trials: list[TuneTrial], trial: TuneTrial, **info: object) -> None:
-        """Logs that Tune restarts a trial."""
+        """Logs that Tune is restarting a trial."""
         logger.warning(
             "trial %d was lost and is resuming from its checkpoint: %s", int(str(trial)), self._explain(trial)
         )
 
     def on_trial_error(self, iteration: int, trials: list[TuneTrial], trial: TuneTrial, **info: object) -> None:
-        """Ends a failed trial, and keeps it from winning `get_best_result` with an earlier report."""
+        """Marks a trial as failed, and clears its metrics so that Tune's `get_best_result` can't pick it."""
         stored = self.trials[int(str(trial))]
         if not stored.has_ended:
             stored.state = "failed"
@@ -176,7 +189,8 @@ class TrialRecorder(JsonLoggerCallback):
         self._end(trial, stored)
 
     def _explain(self, trial: TuneTrial) -> str:
-        return self._reasons.pop(trial, "") or last_line(Path(trial.error_file).read_text())  # its actor didn't start
+        # If the trial's actor never started, the reason is only in Tune's error file.
+        return self._reasons.pop(trial, "") or last_line(Path(trial.error_file).read_text())
 
     def format_progress(self) -> ProgressLines:
         """Returns the sweep's progress, and a line for each running trial."""
@@ -210,10 +224,10 @@ class TrialRecorder(JsonLoggerCallback):
         return bool(self.is_interrupted or is_out_of_time or is_out_of_tokens)
 
     def _start_trackers(self, number: int) -> None:
-        """Starts a trial's trackers here, where their credentials are, once its run has begun."""
+        """Starts a trial's trackers once its run has begun. They run in the driver, which has their credentials."""
         run_dir = self.configs.trial_dir(number)
         if number not in self._uploaders and (run_dir / PAUSE_FILE).is_file():
-            metrics = self.configs.build(number, self.trials[number].settings).metrics  # the file has no secrets
+            metrics = self.configs.build(number, self.trials[number].settings).metrics  # saved configs omit secrets
             config = read_attempts(run_dir)[-1].load_config().model_copy(update={"metrics": metrics})
             self._uploaders[number] = start_uploaders(config, run_dir)
 
@@ -235,12 +249,12 @@ class TrialRecorder(JsonLoggerCallback):
 
 
 def is_repeated(trial: TuneTrial, result: TuneResult) -> bool:
-    """Returns whether Tune already had this report before the trial's actor was lost."""
+    """Returns whether Tune has already seen this report. A trial replays its reports after its actor restarts."""
     return bool(result["step"] <= trial.metric_analysis.get("step", {}).get("max", 0))
 
 
 class _Switch(tune.Stopper):
-    """Ends the experiment once it's set."""
+    """A Tune stopper that ends the experiment once `is_set` is true."""
 
     is_set = False
 

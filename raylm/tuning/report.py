@@ -1,4 +1,4 @@
-"""Prepares what a sweep's report.html and its page in the web UI show, with the macros in parts.html.jinja."""
+"""Prepares the data for a sweep's report.html and its web UI page. Both render it with parts.html.jinja."""
 
 from collections.abc import Collection
 from dataclasses import dataclass
@@ -17,7 +17,7 @@ from raylm.tuning.space import OPTIMIZER_KEY
 from raylm.tuning.trials import Trial, TrialReport, describe_states, locate_trial, rank_trials
 
 _MAX_CURVES = 10
-"""As many as the charts have colors."""
+"""The charts have this many colors."""
 _LOG_AXIS_RATIO = 8
 
 
@@ -55,8 +55,8 @@ class ListedSweep:
 
     @property
     def charted(self) -> list[ListedTrial]:
-        """The trials whose curves are shown: those that lead the ranking's rows, then the next best. They're in the
-        order of their numbers, so that a trial keeps its color when its rank changes."""
+        """The trials to plot: each ranking row's best trial, then the next best overall. Sorted by number, so that a
+        trial keeps its color when its rank changes."""
         leaders = {row.trials[0] for row in self.ranking.rows if row.values}
         started = [trial for trial in self.trials if trial.run_dir]
         started.sort(key=lambda trial: trial.number not in leaders)
@@ -92,7 +92,7 @@ class ListedSweep:
 def list_sweep(
     name: str, folder: Path, trials: Collection[Trial], ranking: Ranking, mode: str, *, is_running: bool
 ) -> ListedSweep:
-    """Returns a sweep as its pages show it."""
+    """Collects a sweep's trials and their current states for display."""
     listed = []
     for trial in rank_trials(trials, ranking.metric, mode):
         run_dir = locate_trial(folder, trial.number)

@@ -30,12 +30,12 @@ from raylm.utils.formatting import format_count
 logger = logging.getLogger(__name__)
 
 DATA_CPUS = 1
-"""CPUs that no trial holds, so that Ray Data's tasks can always run."""
+"""CPUs kept free of trials, so that Ray Data's tasks can always run."""
 
 
 def trains_in_actor(config: TrainConfig) -> bool:
-    """Returns whether a trial trains in Tune's reused actor instead of on Ray Train. Process groups, compiled graphs
-    and paged optimizer state would outlive the trial, so they get processes of their own."""
+    """Returns whether a trial trains in Tune's reused actor instead of on Ray Train. Trials that use process groups,
+    compiled graphs or paged optimizer state need their own processes, because that state would outlive the trial."""
     is_paged = get_optimizer_spec(config.optimizer.name).paged
     return config.strategy == "single" and not config.training.compile and not is_paged
 
@@ -100,7 +100,7 @@ def plan_resources(
             f"the cluster can only run {format_count(max_trials, 'trial')} at a time, not {concurrency}.",
             f"Set max_concurrent_trials={max_trials}, or lower resources.",
         )
-        if _count_engine_gpus(configs[0]):  # the workers of waiting trials would take the GPUs of the engines
+        if _count_engine_gpus(configs[0]):  # waiting trials' workers would take the GPUs that the engines need
             raise shortage
     raise_or_wait(shortage, nodes)
     if concurrency == "auto" and can_grow(nodes):  # how many nodes to pay for is the user's decision
@@ -115,7 +115,7 @@ def plan_resources(
 def _find_trial_shortage(
     config: TrainConfig, resources: Resources, nodes: Sequence[Node], num_trials: int
 ) -> ClusterError | None:
-    """Returns an error if so many trials cannot run at a time, with their data, engines and reward sources."""
+    """Returns an error if `num_trials` trials can't run at once, counting their data, engines and reward sources."""
     workers = resources.num_workers
     assert isinstance(workers, int)
     remedy = "Use fewer workers, CPUs or GPUs, or another cluster: set cluster.address or RAY_ADDRESS."
@@ -129,7 +129,7 @@ def _find_trial_shortage(
 
 
 def _count_engine_gpus(config: TrainConfig) -> int:
-    """Returns the GPUs that the engines of a trial need if it uses GPUs."""
+    """Returns how many GPUs a trial's rollout engines need, assuming they run on GPUs."""
     rollout = config.rollout
     return rollout.min_engines * count_engine_gpus(rollout.engine) if rollout else 0
 

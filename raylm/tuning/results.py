@@ -169,7 +169,7 @@ def _add_best(result: SweepResult, configs: TrialConfigs, trial: Trial, report: 
     run_dir = configs.trial_dir(trial.number)
     best_step = configs.select_best_step(configs.merge(trial.settings))
     config = make_inputs_absolute(configs.merge(trial.settings | best_step))
-    if attempts := read_attempts(run_dir):  # on its own, the trial might not choose the sweep's batch size and epochs
+    if attempts := read_attempts(run_dir):  # outside the sweep, `auto` could pick another batch size or epoch count
         chosen = attempts[-1].settings["training"]
         num_epochs = chosen["num_epochs"] if "training.global_batch_size" in configs.config.space else None
         config = config.replace_auto(global_batch_size=chosen["global_batch_size"], num_epochs=num_epochs)
@@ -197,7 +197,7 @@ def _add_best(result: SweepResult, configs: TrialConfigs, trial: Trial, report: 
 
 
 def _export_best(run_dir: Path, step: int, trust_remote_code: bool) -> bool:
-    """Exports the step by which a trial was ranked. Returns whether it has written a model."""
+    """Exports the checkpoint that the trial was ranked by, and returns whether the export succeeded."""
     from raylm.exporting.checkpoint import read_export_source  # imports PyTorch
 
     try:

@@ -21,14 +21,14 @@ _MAY_CHANGE = ("budget", "max_concurrent_trials", "resources", "keep", "export_b
 
 
 def check_same_sweep(original: SweepConfig, resumed: SweepConfig, where: str) -> None:
-    """Raises ConfigError with every change that would make it a different sweep."""
+    """Raises a ConfigError that lists every changed setting that isn't allowed to change on resume."""
     if changes := list_changes(_normalize(original), _normalize(resumed), (*_MAY_CHANGE, "output")):
         remedy = f"Undo these changes, or start a new sweep. Only these may change: {', '.join(_MAY_CHANGE)}."
         raise ConfigError(where, f"can't be resumed: {'; '.join(changes)}.", remedy)
 
 
 def check_functions(original: SweepConfig, resumed: SweepConfig) -> None:
-    """Raises ConfigError for an object that was not passed again, and warns of those that have changed."""
+    """Raises ConfigError if a Python object wasn't passed again on resume, and warns if an object's code changed."""
     shared = _merge_shared_settings(resumed)
     settings = {f"set.{key}": value for key, value in shared.items() if key not in resumed.space}
     settings |= {f"space.{key}": dimensions for key, dimensions in resumed.space.items()}
@@ -55,8 +55,8 @@ def _merge_shared_settings(config: SweepConfig) -> dict[str, Any]:
 
 
 def _normalize(config: SweepConfig) -> dict[str, object]:
-    """Returns a sweep's settings with `base` and `set` merged, in a form in which equivalent values are equal. The code
-    of objects may differ, just like the code in files."""
+    """Returns a sweep's settings in a comparable form, with `base` and `set` merged. Drops code fingerprints, because
+    a Python object's code may change on resume, just like code in a file."""
     shared = map_texts(to_jsonable_python(_merge_shared_settings(config)), remove_fingerprint)
     shared = {key: value[0] if isinstance(value, list) and len(value) == 1 else value for key, value in shared.items()}
     settings = config.model_dump(mode="json", exclude={"base", "set"}) | shared

@@ -34,7 +34,7 @@ logger = logging.getLogger(__name__)
 
 SWEEP_FILE = "sweep.yaml"
 MARKER = ".raylm-sweep"
-"""File that marks the folder of a sweep, because other tools also write a `sweep.yaml`. The driver locks it."""
+"""Marks a folder as a raylm sweep, since other tools also write a `sweep.yaml`. The driver locks it."""
 _DATE = "data.date"
 
 
@@ -44,7 +44,7 @@ class SweepOutline:
 
     Attributes:
         trials: Number of trials; None if it depends on time or tokens.
-        first: Settings of the first trials. With search.name=optuna, those after the startup trials depend on results.
+        first: Settings of the first trials. With search.name=optuna, only the startup trials are sure to match.
     """
 
     sweep_dir: str
@@ -122,7 +122,7 @@ def snapshot_into_sweep(loaded: LoadedConfig[SweepConfig], source: str = "") -> 
                     paths[data_object] = folder.save_object(data_object, max_rows=max_rows).path
         yield loaded.with_paths(paths)
     finally:
-        # Other snapshots are from a start that was refused, or from a sweep that has ended before its first trial.
+        # Delete unused snapshots, left by a start that failed its checks or by a sweep that never ran a trial.
         with suppress(RunDirError), lock_file(sweep_dir / MARKER):
             file = sweep_dir / SWEEP_FILE
             settings_text = file.read_text() if file.is_file() else ""
@@ -157,7 +157,7 @@ def resume_same_sweep(config: SweepConfig, *, retry_failed: bool) -> SweepResult
         RaylmError: The folder has no sweep, the sweep is still running, or the settings differ or fail a check.
     """
     folder, original = _open_sweep(config.output)
-    changes = {"base": read_base(config), "metric": config.metric or original.metric}  # the first start chose one
+    changes = {"base": read_base(config), "metric": config.metric or original.metric}  # chosen on the first run
     return _resume(folder, original, config.model_copy(update=changes), retry_failed=retry_failed)
 
 
@@ -172,7 +172,7 @@ def resume_sweep(sweep_dir: str | os.PathLike[str], *overrides: Overrides, retry
         RaylmError: The sweep can't be resumed.
     """
     folder, original = _open_sweep(os.fspath(sweep_dir))
-    # An object differs from the path of its snapshot.
+    # Accept in-memory datasets in the overrides, so that `check_same_sweep` can report them as changed settings.
     resumed = load_with_objects(SweepConfig, folder / SWEEP_FILE, *overrides).config
     return _resume(folder, original, resumed, retry_failed=retry_failed)
 
@@ -181,14 +181,14 @@ def _open_sweep(sweep_dir: str) -> tuple[Path, SweepConfig]:
     folder = to_local_path(sweep_dir).resolve()
     if not (folder / SWEEP_FILE).is_file() or not (folder / MARKER).is_file():
         raise RunDirError(str(folder), "contains no sweep.", "Pass a sweep's directory.")
-    read_trials(folder)  # refuses a sweep of another format, whose settings may have other names
+    read_trials(folder)  # reject an incompatible format before its settings cause a confusing error
     return folder, load_config(SweepConfig, folder / SWEEP_FILE)
 
 
 def _resume(folder: Path, original: SweepConfig, resumed: SweepConfig, *, retry_failed: bool) -> SweepResult:
     file = folder / SWEEP_FILE
     trials = read_trials(folder)
-    # The first start has added it to the base.
+    # The first run pinned `data.date` in the base, so carry it over.
     if isinstance(original.base, dict) and isinstance(resumed.base, dict) and _DATE in original.base:
         resumed = resumed.model_copy(update={"base": {_DATE: original.base[_DATE], **resumed.base}})
     check_same_sweep(original, resumed, str(folder))
@@ -207,7 +207,7 @@ def _locate_new_sweep(config: SweepConfig) -> Path:
 
 
 def _check(config: SweepConfig, sweep_dir: Path, source: str) -> tuple[TrialConfigs, Samples]:
-    """Makes all checks that need neither Ray nor the tokenized data."""
+    """Runs all checks that need neither Ray nor the tokenized data."""
     logger.info("checking the sweep's settings")
     with _name_file_in_errors(source):
         configs = TrialConfigs(config, sweep_dir)
@@ -234,7 +234,7 @@ def _check_urls(config: SweepConfig) -> None:
 
 @contextmanager
 def _name_file_in_errors(source: str) -> Iterator[None]:
-    """Adds the configuration file to the errors raised in the block."""
+    """Adds the config file's name to errors raised in the block."""
     try:
         yield
     except RaylmError as error:

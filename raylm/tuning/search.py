@@ -45,7 +45,7 @@ def build_searcher(configs: TrialConfigs, earlier: Mapping[int, Trial]) -> Searc
         return _PointSearcher(sample_point(config.space, configs.base_settings, rng) for _ in itertools.count())
     grid = configs.build_grid()
     if config.scheduler.name != "none":
-        rng.shuffle(grid)  # a scheduler would stop no trial if they got better in order
+        rng.shuffle(grid)  # if each trial beat the previous one, the scheduler would never stop any
     return _PointSearcher(grid)
 
 
@@ -79,7 +79,7 @@ def read_suggestion(suggestion: Mapping[str, object], space: Space, prefix: str 
 
 
 class _PointSearcher(Searcher):
-    """Suggests the given points. Tune's own grid and random search support neither conditions nor wrapping."""
+    """Suggests the given points. Tune's grid and random search don't support conditions and can't be wrapped."""
 
     def __init__(self, points: Iterable[Settings]) -> None:
         super().__init__()
@@ -89,7 +89,7 @@ class _PointSearcher(Searcher):
         return next(self._points, Searcher.FINISHED)
 
     def on_trial_complete(self, trial_id: str, result: TuneResult | None = None, error: bool = False) -> None:
-        """Does nothing, because it doesn't learn."""
+        """Does nothing, because the points don't depend on results."""
 
 
 class _ConditionalOptunaSearch(OptunaSearch):
@@ -97,7 +97,7 @@ class _ConditionalOptunaSearch(OptunaSearch):
 
     def __init__(self, configs: TrialConfigs, startup_trials: int, earlier: Mapping[int, Trial]) -> None:
         self._build_point = partial(build_point, configs.config.space, configs.base_settings)
-        # Earlier points draw no random numbers, so the same seed would suggest them all over again.
+        # Replaying earlier points doesn't advance the RNG, so reusing the seed on resume would suggest them again.
         seed = zlib.crc32(f"{configs.config.seed}:{len(earlier)}".encode())
         points = {number: self._convert_to_parameters(trial.settings) for number, trial in earlier.items()}
         super().__init__(
@@ -142,7 +142,8 @@ def _choose(trial: optuna.Trial, key: str, dimension: DimensionConfig) -> JsonVa
 
 
 def _name_parameter(key: str, dimension: DimensionConfig) -> str:
-    """Includes the values, because Optuna must treat a setting's alternatives as separate parameters."""
+    """Returns a dimension's Optuna parameter name. It includes the range or choices, so that each of a setting's
+    alternatives is a separate parameter."""
     return f"{key} {dimension.kind} {dimension.choice or dimension.bounds}"
 
 

@@ -80,7 +80,8 @@ def find_active_dimension(alternatives: Sequence[DimensionConfig], values: Mappi
 
 
 def _suggest_rates(values: Mapping[str, Any]) -> tuple[float, float]:
-    """Returns the range for unchecked settings. A wrong method or objective is reported with its trial."""
+    """Returns the suggested learning rate range. Tolerates an invalid method or objective, which the trial's own
+    checks report later."""
     method = str(values.get(_METHOD_KEY))
     objective = str(values.get(_OBJECTIVE_KEY))
     model = values.get(_MODEL_KEY)
@@ -95,7 +96,7 @@ def _suggest_rates(values: Mapping[str, Any]) -> tuple[float, float]:
 
 @cache
 def _read_width(model: str, revision: str | None) -> int | None:
-    """Cached, because checking a sweep draws hundreds of points."""
+    """Returns a model's hidden size. Cached, because checking a sweep draws hundreds of points."""
     return read_hidden_size(resolve_model(model).require_weights(), revision)
 
 
@@ -141,7 +142,7 @@ def _list_grid_values(dimension: DimensionConfig) -> Sequence[JsonValue]:
 
 
 def _interpolate(dimension: DimensionConfig, fraction: float) -> float | int:
-    """Returns the value at a fraction of a range, on the scale of the dimension."""
+    """Returns the value `fraction` of the way through a range, on its linear or log scale."""
     low, high = dimension.bounds
     value = low * (high / low) ** fraction if dimension.is_logarithmic else low + fraction * (high - low)
     return _round(dimension, value)

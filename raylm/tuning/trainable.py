@@ -1,8 +1,8 @@
 """A trial as a Ray Tune trainable. Each step returns one report: the metrics at the run's next checkpoint.
 
-A trial first repeats its stored reports, without training, so the searcher and scheduler of a resumed sweep catch up.
+A trial first replays its stored reports, without training, so the searcher and scheduler of a resumed sweep catch up.
 Then it trains in a thread, which waits at each checkpoint until Tune asks for the next report or stops the trial.
-It's a class because Tune gives a function no time to release its workers or its GPU.
+It's a class because Tune gives a function trainable no time to release its workers or its GPU.
 """
 
 import math
@@ -47,18 +47,18 @@ _TRAINING_THREAD = ThreadPoolExecutor(1, "raylm-trial")
 
 
 def describe_trial_failure(error: Exception) -> str:
-    """Returns an error's message, and what replaces `training.resume` if its remedy needs that."""
+    """Returns an error's message. If it recommends `training.resume`, adds what to do in a sweep instead."""
     if isinstance(error, RaylmError) and "training.resume" in error.remedy:
         return f"{error} In a sweep, use --resume --retry-failed instead, or start a new one to change a setting."
     return describe_failure(error)
 
 
 class TrialFailedError(Exception):
-    """A trial's error that a restart wouldn't fix."""
+    """A trial failure that a restart wouldn't fix."""
 
 
 class SweepTrial(Trainable):
-    """Runs one trial after another. A trial's name is its number."""
+    """Runs trials one after another in a reused actor. Tune's name for each trial is the trial's number."""
 
     def setup(
         self, config: Settings, configs: TrialConfigs, data: SweepData, resources: Resources, machines: Machines
@@ -67,7 +67,7 @@ class SweepTrial(Trainable):
         os.environ.update(WORKER_ENVIRONMENT)
         quiet_ray()
         set_up_worker_logging()
-        with suppress(OSError):  # on a node without this folder, the sweep has no relative paths
+        with suppress(OSError):  # the folder can be missing on this node only if the sweep has no relative paths
             os.chdir(configs.working_dir)
         self._configs = configs
         self._data = data
@@ -77,7 +77,7 @@ class SweepTrial(Trainable):
         self._running: RunningTrial | None = None
 
     def step(self) -> dict[str, object]:
-        """Returns the next report. A new one comes with the updated `trial`, which the driver stores."""
+        """Returns the next report. If it isn't a replay, the result includes the `trial` for the driver to save."""
         run_dir = self._configs.trial_dir(int(self.trial_name))
         if self._trial is None:
             self.cleanup()
@@ -107,14 +107,14 @@ class SweepTrial(Trainable):
             raise
 
     def save_checkpoint(self, checkpoint_dir: str) -> None:
-        """Stops training when a scheduler pauses the trial. Its run directory has the checkpoint."""
+        """Stops training when a scheduler pauses the trial. The checkpoint is already in its run directory."""
         self.cleanup()
 
     def load_checkpoint(self, checkpoint: object) -> None:
         """Does nothing, because the next step resumes the run."""
 
     def reset_config(self, new_config: Settings) -> bool:
-        """Accepts another trial. Its first step cleans up, because Tune can't recover from a loss here."""
+        """Switches to another trial. Cleanup is left to `step`, because Tune can't recover if the actor dies here."""
         self._trial = None
         return True
 
@@ -164,7 +164,7 @@ class RunningTrial:
         return result
 
     def advance(self) -> None:
-        """Trains until the next report or the end, and adds them to the trial. Raises the error that ends training."""
+        """Trains until the next report or the end of the run, and updates the trial. Re-raises training errors."""
         started = time.monotonic()
         trial = self._trial
         metric = self._job.config.checkpoint.metric
@@ -198,7 +198,8 @@ class RunningTrial:
             trial.reason = result.stopped or ""
 
     def _wait_for_checkpoint(self) -> tuple[CheckpointMeta | None, WorkerResult | None]:
-        """Returns the next checkpoint if it has a score, and the result if training has ended."""
+        """Waits for a new checkpoint or the end of training. Returns the checkpoint's metadata (None unless it has a
+        score) and the run's result (None until training ends)."""
         run = self._job.run
         pause_at_step(run.path, self._step + 1)
         while True:
@@ -209,7 +210,7 @@ class RunningTrial:
                     continue
                 meta = read_meta(checkpoint)
                 has_steps_left = self._data.order.has_step(meta.step, meta.epoch)
-                # The last step is reported after the end, so that no scheduler stops a finished trial.
+                # Hold back the last report until the run ends, so that a scheduler can't stop a finished trial.
                 if result or has_steps_left:
                     num_steps = max(self._job.num_steps, meta.step + 1) if has_steps_left else meta.step
                     self._step = meta.step

@@ -37,16 +37,15 @@ logger = logging.getLogger(__name__)
 MANAGED_SETTINGS = ("run.output", "run.storage_path", "run.overwrite", "training.resume", "export.enabled")
 """Settings that the sweep sets for each trial."""
 _DEFINED_BY = {"loss": "objective", "reward": "rollout.rewards"}
-"""The settings that define each kind of metric."""
+"""For each kind of metric, the setting that determines what it measures."""
 NUM_SAMPLES = 256
 """Number of random points that are checked before the first trial, unless the search is a grid."""
 Samples = list[tuple[Settings, ResolvedRun]]
-"""Checked trials that together have every choice, and both ends of every range."""
+"""Validated sample trials that together cover every choice and both ends of every range."""
 
 
 def inline_base(config: SweepConfig) -> SweepConfig:
-    """Returns the configuration with the base file inlined, since it may change later, and one date pinned for all
-    trials.
+    """Inlines the base file, which could be edited later, and pins `data.date` so that all trials use the same date.
 
     Raises:
         ConfigError: The base is unreadable or invalid.
@@ -74,7 +73,14 @@ class TrialConfigs:
     """Builds and checks the training configurations of a sweep."""
 
     def __init__(self, config: SweepConfig, sweep_dir: Path) -> None:
-        """Raises ConfigError if a key, a condition or the metric is wrong, or the base is not valid."""
+        """Reads the base config and chooses the metric.
+
+        Args:
+            sweep_dir: The sweep's output folder, which may already contain trials.
+
+        Raises:
+            ConfigError: The base, a key, a condition or the metric is invalid.
+        """
         self._base_name = f"base {config.base}" if isinstance(config.base, str) else "base"
         self.config = inline_base(config)
         self.sweep_dir = sweep_dir
@@ -93,7 +99,7 @@ class TrialConfigs:
             key: value for key, value in flatten_settings(first_config).items() if key not in self.config.space
         }
         """Flat settings of the base and `set`. They apply if the space gives a setting no value."""
-        with suppress(ConfigError):  # the base may be valid only with the space
+        with suppress(ConfigError):  # the base may be invalid until the space fills in its settings
             self.base_settings = flatten_settings(load_config(TrainConfig, self._base, self.config.set))
         self.metric = self.config.metric or ("eval/loss" if first_config.data.has_evaluation else "train/loss")
         """Metric by which trials are compared."""
@@ -126,13 +132,13 @@ class TrialConfigs:
                         )
 
     def _build_first_config(self) -> TrainConfig:
-        """Returns the configuration of a point of the space. Its conditions refer to the unchecked base, which may need
-        the space."""
+        """Returns the config for one sampled point. Evaluates `when` conditions against the raw base, which may not be
+        a valid config without the space's settings."""
         base = {OPTIMIZER_KEY: "adamw", **self._base, **self.config.set}
         return self.merge(sample_point(self.config.space, base, random.Random(self.config.seed), edges=True))
 
     def merge(self, settings: Mapping[str, Any]) -> TrainConfig:
-        """Returns the base with `set` and these settings, before the sweep adds its own.
+        """Applies `set` and then `settings` to the base. Unlike `build`, adds none of the sweep's managed settings.
 
         Raises:
             ConfigError: The result is invalid. The message names the source of the problem: the base, `set`, or the
@@ -210,8 +216,8 @@ class TrialConfigs:
         return is_open and merged.cluster.num_workers == "auto" and merged.training.strategy != "single"
 
     def require_workers(self, settings: Mapping[str, Any], count: int) -> None:
-        """Gives at least `count` workers to the trials with the same model and method as this one. Other combinations
-        get the most that any sample needs."""
+        """Gives at least `count` workers to trials with this model and method. A model and method that no sample
+        covers get the highest count of any sample."""
         size = _name_size(self.merge(attach_objects(dict(settings), self.config)))
         self._auto_workers[size] = max(count, self._auto_workers.get(size, 1))
 
@@ -220,7 +226,8 @@ class TrialConfigs:
         return locate_trial(self.sweep_dir, number)
 
     def select_best_step(self, config: TrainConfig) -> Settings:
-        """Returns the settings that make a run export its best evaluation by the sweep's metric, if it has several."""
+        """Returns settings that export the best checkpoint by the sweep's metric. Empty unless that's an `eval/` metric
+        and the run evaluates during training."""
         if not (self.metric.startswith("eval/") and config.evaluates_during_run):
             return {}
         ranking = {"checkpoint.metric": self.metric, "checkpoint.mode": self.config.mode}
@@ -353,8 +360,8 @@ def _name_size(config: TrainConfig) -> str:
 
 
 def _cover_values(points: Sequence[Settings]) -> Iterator[int]:
-    """Yields the indices of points that together contain each value of each setting, each way to tokenize, and each
-    model with each method."""
+    """Yields the indices of a subset of points that covers every setting's values, every combination of data settings
+    and model, and every combination of model and method."""
     seen: set[tuple[str, str]] = set()
     for index, settings in enumerate(points):
         data = {key: value for key, value in settings.items() if key.startswith(("data.", "model.path"))}

@@ -79,7 +79,7 @@ class Trial:
 
     @property
     def has_ended(self) -> bool:
-        """Whether a resumed sweep leaves it as it is."""
+        """Whether the trial has finished, been stopped by the scheduler, or failed."""
         return self.state != "unfinished"
 
     @property
@@ -88,8 +88,8 @@ class Trial:
         return self.reports[-1] if self.reports else TrialReport(0, math.nan)
 
     def find_best_report(self, metric: str, mode: str) -> TrialReport | None:
-        """Returns the report by which it's ranked, or None if it has failed or not reported yet. For a `train/` metric,
-        that's the last one."""
+        """Returns the report that ranks this trial: its best, or its last for a `train/` metric. None if the trial
+        failed or hasn't reported yet."""
         if self.state == "failed" or not self.reports:
             return None
         if is_batch_metric(metric):

@@ -50,7 +50,7 @@ def build_scheduler(configs: TrialConfigs) -> TrialScheduler:
 
 
 def copy_tune_object(setting: str, tune_object: TuneObject, configs: TrialConfigs) -> object:
-    """Returns a copy, so that the user can pass the object again. Raises ConfigError if the sweep can't use it."""
+    """Copies the user's searcher or scheduler, so the original stays reusable. Raises ConfigError if it's unusable."""
     instance = tune_object.instance
     if instance is None:
         raise ConfigError(
