@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 def build_app(args: ServeArgs | Mapping[str, Any]) -> "Application":
     """Builds the Serve application from the arguments in a Serve YAML file or `serve run`.
 
-    With only ServeArgs as the annotation, Serve would validate the arguments itself, without raylm's error messages.
+    The annotation includes `Mapping` so that Serve leaves validation to raylm, which has clearer error messages.
 
     Raises:
         RaylmError: The arguments are invalid, or the model can't be served on the cluster.

@@ -31,14 +31,14 @@ GRPC_ENVIRONMENT = {
     "RAY_SERVE_REPLICA_GRPC_MAX_MESSAGE_LENGTH": str(2**31 - 1),  # images and embeddings exceed the default of 4 MiB
     "grpc_proxy": "",  # otherwise, gRPC would send prompts and Ray's token through the machine's `http_proxy`
 }
-"""Variables for both ends of the connection between the gateway and a replica."""
+"""Environment variables for the gateway and the replicas, which talk to each other over gRPC."""
 
 
 def plan_for_serve(args: ServeArgs) -> ServePlan:
     """Returns the plan for `serve run` and `serve deploy`. Raises the errors of `plan_server`.
 
-    The cluster may have no node for the replicas yet: KubeRay deploys as soon as the head node runs, and an
-    autoscaler starts nodes for the replicas.
+    Doesn't require the replicas to fit yet, because KubeRay deploys as soon as the head node is up, and an autoscaler
+    adds their nodes afterward.
     """
     return plan_server(ServeConfig.model_validate(args.model_dump(exclude_unset=True)), may_grow=True)
 
@@ -48,7 +48,7 @@ def build_application(
 ) -> "Application":
     """Returns one deployment that clients reach directly, or a gateway with one deployment for each model behind it.
 
-    Each deployment gets the plan, so that `raylm deploy` can ask what runs (running_plan.py).
+    Each deployment gets the plan, so that `raylm deploy` can later find out what's running (running_plan.py).
 
     Args:
         removed: Models of the running application that the plan no longer has. They keep running, but get no new
@@ -140,7 +140,7 @@ def _make_model_deployment(replica_class: type, model: PlannedModel) -> "Deploym
             "runtime_env": make_runtime_env(environment | GRPC_ENVIRONMENT),
             **placement.to_options(),
         },
-        max_constructor_retry_count=1,  # an engine that fails once fails again: report the reason instead
+        max_constructor_retry_count=1,  # a retry would fail the same way, so report the reason right away
         graceful_shutdown_timeout_s=args.graceful_shutdown_timeout_s,
         **options,
         logging_config=_make_logging_config(),
@@ -155,7 +155,7 @@ def make_runtime_env(variables: Mapping[str, str], *, keep_key: bool = False) ->
     default, replicas would inherit the packages and variables of whichever job started Serve.
 
     Args:
-        keep_key: For the gateway, which falls back on the job's key if the plan has none.
+        keep_key: Keep the API key. Used for the gateway, which falls back on the job's key if the plan has none.
     """
     import ray
 
@@ -171,8 +171,8 @@ def make_runtime_env(variables: Mapping[str, str], *, keep_key: bool = False) ->
 def make_replica_environment(args: ModelArgs, *, on_cpu: bool) -> dict[str, str]:
     """Returns the environment variables of a replica and its engine.
 
-    Without a GPU, the engine runs the model in its own process instead of a worker process, which saves one process
-    start and one hop. It uses `num_cpus` threads, unless the replica raises that (`PlannedModel.uses_all_cores`).
+    Without a GPU, the engine runs the model in its own process instead of a worker process, which saves starting
+    a process and a hop. It uses `num_cpus` threads, or every core if `PlannedModel.uses_all_cores` is set.
     """
     environment = {
         "VLLM_NO_USAGE_STATS": "1",

@@ -34,9 +34,9 @@ _PURPOSES = {
 }
 """What each format of quantized weights is good for."""
 _INSTALL_PLUGIN = "pip install --no-deps vllm-bnb-plugin==0.0.3"
-"""Its dependencies would replace the installed build of vLLM."""
+"""Uses --no-deps because the plugin's dependencies would replace the installed vLLM build."""
 _MAX_WEIGHT_SHARE = 0.9
-"""Share of an engine's memory up to which the weights leave room for activations and a KV cache."""
+"""The largest share of an engine's memory that weights can take and still leave room for activations and a KV cache."""
 
 
 def check_quantization(model: str, folder: str, *, use_gpu: bool) -> None:
@@ -55,7 +55,7 @@ def check_4bit_support(args: ModelArgs) -> None:
 
 
 def check_weights_fit(args: ModelArgs, split: Split, hardware: Hardware) -> None:
-    """Raises ModelError if the weights alone exceed the GPUs' memory, with a command that serves a smaller form."""
+    """Raises ModelError if the weights alone exceed the GPUs' VRAM. The error suggests a smaller variant to serve."""
     gpu = hardware.gpu
     if not (gpu and split.needs) or hardware.can_grow:
         return
@@ -68,7 +68,7 @@ def check_weights_fit(args: ModelArgs, split: Split, hardware: Hardware) -> None
 
 
 def _suggest_smaller_form(args: ModelArgs, room: float, *, has_bf16: bool) -> str:
-    """Returns advice to serve a run as its base with its adapter, or any model in 4 bits, if that fits."""
+    """Suggests a command that fits in `room` bytes, by serving the base model plus its adapter, or 4-bit weights."""
     model = resolve_model(args.model)
     path = args.model
     adapter = args.adapter
@@ -128,7 +128,7 @@ def check_cluster(models: Sequence[tuple[ModelArgs, float]], nodes: Sequence[Nod
     them. On a cluster that can grow, logs a warning instead.
 
     Args:
-        models: Each with its number of GPUs per replica.
+        models: Each model's settings and its number of GPUs per replica.
     """
     demands = []
     for args, num_gpus in models:

@@ -1,8 +1,8 @@
 """`raylm deploy`: long-running applications on a cluster, with zero-downtime upgrades.
 
-Serve starts the new replicas next to the old ones and stops the old ones when the new ones are ready
+Serve starts the new replicas alongside the old ones, which stop once their replacements are ready
 (`max_surge_percent`). A new gateway waits until every engine is ready, and removed models keep running until it has
-taken over. If the new version fails, the previous configuration is deployed again; its replicas never stopped.
+taken over. If the new version fails, the old replicas are still running, so the previous config is redeployed.
 All of this needs Ray 2.60. Earlier versions stop each old replica first, so requests wait for its replacement.
 """
 
@@ -95,10 +95,10 @@ def plan_deployment(config: ServeConfig) -> ServePlan:
 
 
 def _plan_next_version(config: ServeConfig, running: Sequence[ServePlan]) -> ServePlan:
-    """Plans the next version.
+    """Plans a deployment, and checks it against the running version and the other applications.
 
     Raises:
-        ServingError: It cannot replace what runs, it would drop something without being asked to (upgrade.py), or it
+        ServingError: The plan can't replace the running version, would drop something unintentionally (upgrade.py), or
             conflicts with another application (other_applications.py).
     """
     plan = plan_server(config, running=running[0].models if running else ())
@@ -118,7 +118,7 @@ def list_deployments(cluster_address: str | None = None, app_name: str | None = 
     """Returns all raylm applications, or just the named one.
 
     Raises:
-        ServingError: There is none.
+        ServingError: No such application is running.
     """
     with _connect_to_cluster(cluster_address):
         names = [app_name] if app_name else list_raylm_applications()
@@ -149,7 +149,7 @@ def delete_deployment(cluster_address: str | None = None, app_name: str | None =
 
 
 def _choose_default_name() -> str:
-    """Returns the application for a command without `app_name`. Raises ServingError if it could mean another one."""
+    """Returns the default application name. Raises ServingError if other raylm applications make that ambiguous."""
     if set(list_raylm_applications()) - {DEFAULT_APP_NAME}:
         raise ServingError("app_name", f"is missing. {_describe_applications()}", "Add app_name=NAME to select yours.")
     return DEFAULT_APP_NAME
@@ -172,7 +172,7 @@ def _replace_application(plan: ServePlan, previous: ServePlan | None, begin_phas
     removed: list[PlannedModel] = []
     options: DeploymentOptions = {}
     if previous is not None:
-        # Removed models keep running until the new gateway has replaced the old one, which still has their names.
+        # Removed models keep running until the new gateway has replaced the old one, which still routes to them.
         removed = [model for model in previous.models if model.deployment not in deployments]
         options = read_running_options(previous)
         logger.info("upgrading the %s", describe_application(previous.config.app_name))
@@ -222,9 +222,9 @@ def _check_same_route_prefix(plan: ServePlan, running: ServePlan) -> None:
 
 
 def _check_same_topology(plan: ServePlan, running: ServePlan) -> None:
-    """Raises ServingError if only one of the plan and the running application has a gateway.
+    """Raises ServingError if the upgrade would add or remove the gateway.
 
-    Serve cannot replace the deployment that clients reach.
+    Serve can't swap an application's ingress deployment in place.
     """
     if plan.has_gateway == running.has_gateway:
         return
@@ -238,7 +238,7 @@ def _check_same_topology(plan: ServePlan, running: ServePlan) -> None:
 
 
 def _describe_running(app_name: str) -> Deployment:
-    """Raises ServingError if the application does not exist, or raylm has not made it."""
+    """Describes a running application. Raises ServingError if it doesn't exist or raylm didn't create it."""
     application = find_application(app_name)
     proxy = find_proxy()
     if application is None or proxy is None:

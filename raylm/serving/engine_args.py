@@ -39,8 +39,8 @@ RESERVED = {
 JSON_LISTS = ("allowed_origins", "allowed_methods", "allowed_headers")
 """Arguments for which vLLM's parser expects a list as one JSON string."""
 NO_DOMAIN = "none (the server's engine.allowed_media_domains is not set)"
-"""Entry of `allowed_media_domains` that matches no host. With an empty list, vLLM would fetch media from every host.
-vLLM's error message shows the list."""
+"""An `allowed_media_domains` entry that matches no host, since vLLM treats an empty list as allowing every host. It's
+worded as an explanation because vLLM's error message shows the list."""
 
 
 def is_pooling(args: ModelArgs) -> bool:
@@ -57,7 +57,7 @@ def get_served_name(args: ModelArgs) -> str:
 
 
 def add_adapter_settings(args: ModelArgs) -> ModelArgs:
-    """Adds the RoPE scaling, template and image options of `adapter`. Raises ConfigError if they don't fit."""
+    """Applies the adapter's RoPE scaling, template and image options. Raises ConfigError if they're incompatible."""
     record = find_record(parse_path(args.adapter)) if args.adapter else ExportRecord()
     if record.rope and not args.rope:
         logger.info("%s gets its adapter's RoPE scaling, even for requests without the adapter", args.model)
@@ -75,7 +75,7 @@ def add_adapter_settings(args: ModelArgs) -> ModelArgs:
 
 
 def resolve_template(args: ModelArgs, folder: str) -> ModelArgs:
-    """Replaces `template` with vLLM's arguments for the Jinja and the end tokens that an export would have.
+    """Converts `template` to vLLM arguments: the same Jinja template and end tokens that an export would have.
 
     Args:
         folder: The model's folder or Hub ID.
@@ -136,7 +136,7 @@ def build_vllm_argv(
 
 
 def _format_argument(key: str, value: JsonValue | tuple[JsonValue, ...]) -> list[str]:
-    """Converts one argument to words of the command line. A value of None omits the argument."""
+    """Converts one argument to command-line words. A value of None omits the argument."""
     flag = f"--{key.replace('_', '-')}"
     if value is None:
         return []

@@ -14,16 +14,16 @@ from raylm.storage.urls import ALL_INTERFACES, LOOPBACK
 
 
 async def add_admission(app: App, admission: AdmissionSettings) -> App:
-    """Returns an app behind admission control, and warns if other machines can use it without an API key.
+    """Wraps an app in admission control, and warns if other machines can use it without an API key.
 
-    With `serve run` and `serve deploy`, this is the first place that knows both Serve's host and the node's key.
+    The warning is issued here because `serve run` and `serve deploy` don't know the host or the node's key any earlier.
     """
     if admission.access_log:
         open_replica_access_log()
     host = await asyncio.to_thread(_find_host)
     warn_if_open(admission, host)
     app = AdmissionMiddleware(app, admission, observe=make_request_counter(), on_all_interfaces=host in ALL_INTERFACES)
-    # Outermost, because preflights have no API key, and a web page must be able to read why it was refused.
+    # CORS goes outermost: preflight requests have no API key, and web pages must be able to read error responses.
     return CORSMiddleware(app, **admission.cors)
 
 

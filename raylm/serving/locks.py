@@ -46,7 +46,7 @@ def read_owner(app_name: str) -> bytes | None:
 
 
 class _LockActor:
-    """An actor that serves as a lock: only one process can create it by its name. It ends with that process."""
+    """An actor that serves as a lock: only one process can hold its name, and it exits with that process."""
 
 
 @contextmanager
@@ -58,7 +58,7 @@ def _hold_lock(name: str, timeout_s: float, problem: str) -> Iterator[None]:
     while lock is None:
         try:
             lock = ray.remote(num_cpus=0)(_LockActor).options(name=name, namespace=_NAMESPACE).remote()
-        except ValueError:  # the name is in use, and stays so for a moment after its process has ended
+        except ValueError:  # the name is taken, possibly by a process that has only just exited
             if time.monotonic() > deadline:
                 raise ServingError("cluster", problem, "Wait for it to finish.") from None
             time.sleep(_POLL_S)

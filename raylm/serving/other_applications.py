@@ -28,7 +28,7 @@ SERVER_ROUTES = frozenset(
 
 
 def describe_application(app_name: str) -> str:
-    """Returns the name, the route prefix and the model names of a running application, for a message."""
+    """Describes a running application for messages: its name, route prefix and models."""
     description = f"application {app_name!r}"
     if route_prefix := list_route_prefixes().get(app_name):
         description += f" at {route_prefix}"
@@ -74,7 +74,7 @@ def _check_route_prefix(prefix: str, route_prefixes: Mapping[str, str | None], r
 
     Args:
         route_prefixes: The other applications' prefixes, by name. An application may have none.
-        raylm_names: Those among them that serve models with raylm.
+        raylm_names: The names of the applications that raylm created.
     """
     for name, other_prefix in route_prefixes.items():
         if other_prefix is None:

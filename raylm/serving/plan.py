@@ -68,7 +68,7 @@ _ADAPTER_KEYS = {"adapter", "adapters"}
 _DEPLOYMENT_KEYS = {"num_replicas", "target_ongoing_requests", "downscale_delay_s", "graceful_shutdown_timeout_s"}
 """Settings that Serve changes without restarting replicas, unless `uses_all_cores` changes with them."""
 _SHARED_LIMITS = ("max_concurrent", "requests_per_minute", "tokens_per_minute")
-"""Limits that count several requests together, so that one process must see all requests."""
+"""Limits that apply across requests, so a single process has to see every request to enforce them."""
 
 
 class PlannedModel(BaseConfig):
@@ -90,7 +90,7 @@ class PlannedModel(BaseConfig):
     uses_all_cores: bool
     """Whether this is the application's only replica and has no GPU, so its engine can use all of its node's cores."""
     version: str
-    """Changes with a replica's settings and files. Serve replaces replicas whose version differs."""
+    """A hash of the replica's settings and files. Serve replaces replicas whose version differs."""
 
     @property
     def names(self) -> tuple[str, ...]:
@@ -143,7 +143,7 @@ def plan_server(
 ) -> ServePlan:
     """Resolves and checks a configuration.
 
-    Error messages name the entry of `models`.
+    Error messages say which entry in `models` is at fault.
 
     Args:
         nodes: Defaults to the cluster's nodes, or this machine if there's no cluster.
@@ -186,8 +186,8 @@ def warn_if_open(admission: AdmissionSettings, host: str) -> None:
 def split_models(config: ServeArgs) -> list[ModelArgs]:
     """Returns the arguments of each model, with its name and absolute paths.
 
-    Keys next to `models` are the defaults of its entries. The two `engine` mappings are merged. If an entry has
-    `adapter` or `adapters`, it replaces the defaults of both.
+    Top-level settings are the defaults for each entry in `models`, and their `engine` mappings are merged. An entry
+    that sets `adapter` or `adapters` inherits neither.
 
     Raises:
         ConfigError: An entry contradicts its defaults or a name is not unique.
@@ -290,7 +290,7 @@ def _plan_model(
         check_4bit_support(entry)
     check_quantization(entry.model, files, use_gpu=num_gpus > 0)
     warn_if_change_is_lost(folder, entry.dtype, use_gpu=num_gpus > 0, revision=revision)
-    if entry.dtype != "auto":  # only for its errors; each replica chooses for its own device
+    if entry.dtype != "auto":  # just validates; each replica picks the dtype for its own device
         choose_engine_dtype(
             entry.dtype, files, on_gpu=num_gpus > 0, has_bf16=True, quantize=entry.engine.get("quantization")
         )
@@ -358,7 +358,7 @@ def _build_local_argv(model: PlannedModel) -> list[str]:
 
 
 def _needs_gateway(config: ServeArgs, models: Sequence[ModelArgs], admission: AdmissionSettings) -> bool:
-    """Returns whether requests must be routed or counted before they reach an engine. Warns if limits are why."""
+    """Returns whether the server needs a gateway to route or count requests. Warns if limits are the only reason."""
     if config.gateway == "always" or len(models) > 1:
         return True
     has_limits = any(getattr(owner, key, None) for owner in (config.limits, *admission.keys) for key in _SHARED_LIMITS)
@@ -373,7 +373,7 @@ def _needs_gateway(config: ServeArgs, models: Sequence[ModelArgs], admission: Ad
 
 @contextmanager
 def _name_entry_in_errors(config: ServeArgs, index: int, entry: ModelArgs) -> Iterator[None]:
-    """Adds the entry of `models` to the message of errors in the block."""
+    """Prefixes errors raised in the block with the index and name of their `models` entry."""
     try:
         yield
     except RaylmError as error:

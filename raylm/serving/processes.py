@@ -25,7 +25,7 @@ _POLL_S = 0.25
 
 
 class ChildProcesses:
-    """Processes that this one has started, directly or indirectly, since the object was created."""
+    """Tracks the descendant processes that start after this object is created."""
 
     def __init__(self) -> None:
         self.temporary_folder = ""
@@ -54,10 +54,10 @@ class ChildProcesses:
             _wait_for_exit(survivors)
 
     def exit_if_ray_has_died(self, gcs_address: str) -> None:
-        """Kills all recorded processes and exits, a few seconds after Ray has ended. Returns if the block ends first.
+        """Kills all recorded processes and exits a few seconds after Ray dies. Returns if normal cleanup begins first.
 
-        This handles a SIGTERM that Ray has received too, for example because systemd sends it to all processes of a
-        unit. Each call to Ray would then block for a minute.
+        This handles a SIGTERM that also reaches Ray, as when systemd signals every process in a unit. Each call to Ray
+        would then block for a minute.
         """
         deadline = math.inf
         while time.monotonic() < deadline:
@@ -73,7 +73,7 @@ class ChildProcesses:
         ):  # stop them first, so that no proxy starts another HAProxy
             self.record()
             _send_signal(signal_number, self._parents)
-        # Before the wait, during which `connect_to_ray` may end this process. Killed processes write no more files.
+        # Delete before waiting, since `connect_to_ray` may end this process meanwhile. Killed processes can't write.
         shutil.rmtree(self.temporary_folder, ignore_errors=True)
         _wait_for_exit(self._parents)
         os._exit(128 + signal.SIGTERM)  # the main thread may be blocked in a call to Ray
@@ -114,7 +114,7 @@ def _send_signal(signal_number: int, processes: Iterable[psutil.Process]) -> Non
 
 
 def _wait_for_exit(processes: Iterable[psutil.Process]) -> list[psutil.Process]:
-    """Returns the processes that still run after a few seconds."""
+    """Waits a few seconds for the processes to exit, and returns any that are still running."""
     deadline = time.monotonic() + _GRACE_S
     while True:
         running = [process for process in processes if _is_running(process)]
@@ -124,7 +124,7 @@ def _wait_for_exit(processes: Iterable[psutil.Process]) -> list[psutil.Process]:
 
 
 def _is_running(process: psutil.Process) -> bool:
-    """Returns whether the process runs. A zombie has ended; in a container, its parent may never collect it."""
+    """Returns whether a process is running. Zombies don't count, because in a container they may never be reaped."""
     try:
         return process.is_running() and process.status() != psutil.STATUS_ZOMBIE
     except psutil.NoSuchProcess:
@@ -132,7 +132,7 @@ def _is_running(process: psutil.Process) -> bool:
 
 
 def kill_group_at_exit() -> None:
-    """Kills this process's group as soon as this process ends, for whatever reason. It must lead the group.
+    """Arranges for this process's group to be killed when it exits for any reason. Only works for a group leader.
 
     Without this, vLLM's engine would survive its replica, wait for requests forever and keep its memory. Ray kills
     the group of a killed worker, but not if the raylet is killed too, as by `ray stop --force`.

@@ -1,7 +1,7 @@
 """Starts Serve and its HTTP proxy: HAProxy, which forwards requests directly to the replicas, or the Python proxy.
 
-HAProxy is enabled by environment variables of the Serve controller. `controller_options` of `serve.start`,
-which is documented, sets them; proxies and replicas inherit them. The environment of this process does not change.
+HAProxy is enabled through the Serve controller's environment variables, which proxies and replicas inherit. They're set
+with `serve.start`'s documented `controller_options`, so this process's environment doesn't change.
 """
 
 import importlib.util
@@ -29,22 +29,22 @@ from raylm.utils.log_level import LEVEL_VARIABLE
 logger = logging.getLogger(__name__)
 
 _INTERNAL_PORTS = range(25000, 30000)
-"""Ports for HAProxy's statistics and its fallback proxy, which start seconds after the choice. Until then, an outgoing
-connection could take a port from 32768 on. Ray's workers use those up to 19999, and Serve's replicas from 30000 on."""
+"""Ports for HAProxy's statistics and its fallback proxy. They're bound seconds after being chosen, so the range avoids
+the ports of Ray's workers (up to 19999), Serve's replicas (from 30000) and outgoing connections (from 32768)."""
 _port_indices = itertools.count(7 * os.getpid())  # so that servers that start at the same time try different ports
 
-# While no replica runs, HAProxy forwards requests to a Python proxy, where they wait for one. Load balancers that
-# request /health, even below a route prefix, need a response instead: with this header, Ray responds with 408 after two
-# seconds, and HAProxy changes that to 503.
+# While no replica is running, HAProxy forwards requests to a Python proxy, where they wait. A load balancer that polls
+# /health (under any route prefix) needs a quick answer instead. The timeout header makes Ray respond with 408 after two
+# seconds, and HAProxy turns that into 503.
 _HEALTH_RULES = """\
 http-request set-var(txn.is_health) bool(true) if { path_end /health }
 http-request set-header x-request-timeout-seconds 2 if { path_end /health }
 http-response set-status 503 if { status 408 } { var(txn.is_health) -m found }
 """
-# A chat's turns all begin alike, so a hash of the messages up to the first user message picks the replica. Other
-# requests get a random key. A replica is passed over at 1.5 times the mean load, and the weight evens out the hash
-# ring. The body is cut at a fixed length, because the room in HAProxy's buffer varies with the headers. A client that
-# takes longer than the wait gets a 408, so it's as long as admission control's.
+# Every turn of a chat starts with the same messages, so hashing them up to the first user message picks the same
+# replica each time. Other requests get a random key. A replica is skipped at 1.5 times the mean load, and the weight
+# evens out the hash ring. The body is cut at a fixed length, because the room in HAProxy's buffer varies with the
+# headers. A client whose body takes over 30 s gets a 408, which matches admission control's timeout.
 _AFFINITY_RULES = r"""acl is_chat path_end /v1/chat/completions /v1/messages /v1/responses
 http-request wait-for-body time 30s at-least 48000 if is_chat { nbsrv gt 1 }
 http-request set-var(txn.body) req.body,bytes(0,48000) if is_chat { nbsrv gt 1 }
@@ -123,8 +123,8 @@ def start_proxy(config: ServeConfig, *, detached: bool, is_autoscaled: bool = Fa
         return running
     check_port(config.host, config.port)
     nodes = list_nodes()
-    proxy = choose_proxy(config, num_nodes=len(nodes) + can_grow(nodes))  # a replica may make an autoscaler add one
-    # Mode 700, because HAProxy's admin socket has no access control. TMPDIR can be too long for the path of a socket.
+    proxy = choose_proxy(config, num_nodes=len(nodes) + can_grow(nodes))  # an autoscaler may add a node
+    # Mode 700, because HAProxy's admin socket has no access control. TMPDIR can be too long for a socket path.
     private_folder = tempfile.mkdtemp(prefix="raylm-serve-", dir="/tmp")
     call_on_nodes([node["NodeID"] for node in list_other_nodes()], make_private, private_folder)
     may_be_upgraded = detached or not uses_local_ray()  # on a cluster, others may add applications to this Serve
@@ -168,7 +168,7 @@ def find_proxy() -> HttpProxy | None:
 
 
 def shut_down_if_empty() -> bool:
-    """Shuts Serve down and returns True, unless an application runs on it."""
+    """Shuts Serve down if it has no applications, and returns whether it did."""
     from ray import serve
 
     with hold_serve_lock():
@@ -225,8 +225,8 @@ def make_controller_environment(
     return environment | {
         **{f"RAY_SERVE_{name}_PORT": str(port) for name, port in ports},
         "RAY_SERVE_ENABLE_HA_PROXY": "1",
-        # Ray 2.61's default. With 2.58's, HAProxy crashes unless it may open 50,000 files. Remove this once
-        # raylm requires Ray 2.61.
+        # This is Ray 2.61's default. Ray 2.58's default crashes HAProxy unless it can open 50,000 files. Remove this
+        # once raylm requires Ray 2.61.
         "RAY_SERVE_HAPROXY_MAXCONN": os.environ.get("RAY_SERVE_HAPROXY_MAXCONN", "4096"),
         "RAY_SERVE_HAPROXY_METRICS_ENABLED": "0",
         **make_haproxy_additions(_HEALTH_RULES + (_AFFINITY_RULES if chat_affinity else "")),

@@ -72,8 +72,8 @@ class Replica:
 
     Args:
         admission: Admission control settings, or None behind a gateway.
-        adapters: `PlannedModel.adapters`. The replica does not start if one of them was trained on another model. Later
-            adapters and later exports cannot prevent a restart.
+        adapters: `PlannedModel.adapters`. The replica fails to start if any was trained on another model. Adapters
+            added or re-exported since planning never block a restart.
         plan: The whole server's plan, for `read_plan`. None outside of Serve.
     """
 
@@ -85,7 +85,7 @@ class Replica:
         plan: ServePlan | None = None,
     ) -> None:
         """Starts the engine. Raises ServingError with vLLM's reason if it does not start."""
-        node_key = os.environ.pop(KEY_VARIABLE, None)  # vLLM would protect only /v1 with it, and not all routes
+        node_key = os.environ.pop(KEY_VARIABLE, None)  # vLLM's own key check only covers /v1
         os.environ.pop("VLLM_CPU_KVCACHE_SPACE", None)  # it would override kv_cache_gib
         if args.adapter or args.adapters:  # vLLM's own routes would load any path that a client sends
             os.environ.pop("VLLM_ALLOW_RUNTIME_LORA_UPDATING", None)
@@ -98,8 +98,8 @@ class Replica:
         self._exit_stack = AsyncExitStack()
         kill_group_at_exit()
         socket_path = os.environ.get("RAY_SERVE_HAPROXY_SOCKET_PATH")
-        if socket_path:  # needed on a node that joined after the start of Serve
-            with suppress(OSError):  # a folder of another user, in a Serve that raylm has not started
+        if socket_path:  # a node that joined after Serve started doesn't have the folder yet
+            with suppress(OSError):  # if raylm didn't start Serve, the folder may belong to another user
                 make_private(os.path.dirname(socket_path))
         self._args = args
         self._adapters = adapters or {}
@@ -108,7 +108,7 @@ class Replica:
         check_vllm(args.model, args.engine.get("revision"))
         shorten_socket_paths()
         with listen_to_activity(lambda text: announce_activity(plan, text) if plan else None):
-            report_activity("importing vLLM")  # so the wait for this node no longer counts
+            report_activity("importing vLLM")  # restarts the start timeout, now that there's a node
             import_vllm()
             report_activity("")
             with watch_hub_download(args.model, args.engine.get("download_dir")), poll_activity(_describe_loading):
@@ -174,7 +174,7 @@ class Replica:
     async def _wrap_in_middleware(self, app: App) -> App:
         """Wraps vLLM's app, innermost middleware first. middleware/__init__.py describes the order."""
         name = get_served_name(self._args)
-        if self._admission is None:  # no report reaches the gateway after a disconnect, so each chunk carries its count
+        if self._admission is None:  # report usage with every chunk, since the gateway gets nothing after a disconnect
             return UsageMiddleware(app, self._engine, name)
         app = UsageMiddleware(app, self._engine, name, report_interval_s=1.0)
         return await add_admission(app, self._admission)
@@ -234,6 +234,6 @@ def build_server_args(args: ModelArgs, folder: str, tokenizer_folder: str | None
 
 
 def _describe_loading() -> str:
-    """Returns how much of the weights the engine has loaded, which only its progress bar tells."""
+    """Returns the weight-loading progress, parsed from the engine's progress bar, or "" if it isn't loading."""
     percents = _LOADED_PERCENT.findall(read_engine_output(2))
     return f"loading weights {percents[-1]}%" if percents and percents[-1] != "100" else ""

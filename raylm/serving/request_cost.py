@@ -1,8 +1,8 @@
 """Keeps a small request from consuming excessive memory or time.
 
-`max_request_mib` bounds the body. These checks bound what multiplies it: batches, tokenizer arguments, schemas and
-compressed images. Numbers are read from vLLM's parsed request, where `"128"` is 128. When a vLLM upgrade adds a route
-or field, tests/serving/middleware/test_request_cost.py fails until someone has reviewed it.
+`max_request_mib` bounds the body. These checks limit what can make a small body expensive: batches, tokenizer
+arguments, schemas and compressed images. Numbers are read from vLLM's parsed request, where `"128"` has become 128.
+When a vLLM upgrade adds a route or field, tests/serving/middleware/test_request_cost.py fails until it's reviewed.
 """
 
 import asyncio
@@ -20,7 +20,7 @@ from raylm.engines.vllm_errors import make_validation_error
 
 MAX_ENTRIES = 2048
 """Maximum number of prompts per request, as in OpenAI's API. Also caps the total number of completions."""
-_MAX_PADDED_PROMPTS = 32  # each becomes as long as the context
+_MAX_PADDED_PROMPTS = 32  # each prompt is padded to the full context length
 _MAX_TOTAL_DEPTH = 1_000_000
 _MAX_SHARED_MIB = 16
 _MAX_VARIABLES_MIB = 1  # tokenizing takes about 250 bytes per character
@@ -71,8 +71,8 @@ def check_text_size(body: Mapping[str, object], max_model_len: int) -> None:
     """Raises vLLM's validation error if a JSON body has far more text than the context holds.
 
     A replica has one tokenizer thread, which needs about 2 s per MiB while all new requests wait. vLLM's own check is
-    much looser, and misses batches, truncated prompts and several routes. Passages to embed or rerank only count if
-    they're too long themselves, because indexing clients send a thousand at a time.
+    much looser, and misses batches, truncated prompts and several routes. A passage to embed or rerank only counts if
+    it alone is too long, because indexing clients send a thousand at a time.
     """
     context_bytes = _TEXT_BYTES_PER_TOKEN * max_model_len
     limit = max(_MIN_TEXT_LIMIT_BYTES, context_bytes)
@@ -184,8 +184,11 @@ def _check_repeated_size(fields: Mapping[str, object], count: int, unit: str, ma
 
 
 def _check_schemas(fields: Mapping[str, object]) -> None:
-    """xgrammar's time grows with the square of a repetition in `pattern`, and llguidance allocates memory for
-    `minItems` and `maxItems`. A tool's schema is compiled only if a call is forced or the tool is strict."""
+    """Rejects JSON schemas that are too expensive to compile.
+
+    xgrammar's time is quadratic in a `pattern`'s repeat counts, and llguidance allocates memory for `minItems` and
+    `maxItems`. A tool's schema is compiled only if a call is forced or the tool is strict.
+    """
     compiled = [fields.get(name) for name in _SCHEMA_FIELDS]
     tools = fields.get("tools")
     if get_tool_choice(fields) not in ("auto", "none"):
@@ -208,8 +211,8 @@ def _check_schemas(fields: Mapping[str, object]) -> None:
 
 
 def _find_prompt_texts(name: str, prompts: object) -> Iterator[str]:
-    """Yields all of a field except token ids and media. Only content parts are media: elsewhere, such as in a tool
-    call's arguments, a template would print them."""
+    """Yields a field's contents as text, skipping token ids and media. Media is only skipped in content parts, because
+    anywhere else, such as in a tool call's arguments, a template would print it."""
     pending = [(name, prompts)]
     while pending:
         key, value = pending.pop()

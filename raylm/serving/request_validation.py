@@ -45,7 +45,7 @@ def add_request_validation(
     Args:
         supports_auto_tool_choice: False if only forced tool calls work.
         tokenizer_arguments: Keys that `chat_template_kwargs` may not have.
-        max_model_len: The context length; a long one raises the limit on text.
+        max_model_len: The context length. Longer contexts allow more text per request.
         load_adapter: Called with the body of each request.
     """
 
@@ -90,9 +90,9 @@ def remove_media_ids(body: Mapping[str, Any]) -> None:
 def check_tools(body: Mapping[str, Any], supports_auto_tool_choice: bool) -> InvalidParameter | None:
     """Returns a rejection reason if the request needs automatic tool choice and that's unsupported, otherwise None.
 
-    If the request forces a call, sets `strict` for each tool that does not set it, so that the arguments follow the
-    schema. vLLM's `tool_strict_level=parameter` would do this for all requests with tools. One schema that xgrammar
-    does not support would then fail every request of an agent.
+    If the request forces a call, also defaults each tool's `strict` to true, so that the arguments follow the schema.
+    vLLM's `tool_strict_level=parameter` would do this for every request with tools, so a single schema that xgrammar
+    doesn't support would fail all of an agent's requests.
     """
     functions = _list_functions(body)
     if functions and not supports_auto_tool_choice and get_tool_choice(body) == "auto":

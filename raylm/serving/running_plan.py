@@ -1,8 +1,8 @@
 """Reads a running application's plan, regardless of which program started it.
 
-Each deployment gets the plan as an argument of its constructor (application.py). Serve keeps the arguments while the
-version is the same, so a deployment's plan is current only for its own part: one model, or keys, limits and the list of
-models. Serve's `user_config` is not used, because a replica gets no requests while that changes.
+Each deployment gets the plan as a constructor argument (application.py). Serve keeps the old arguments until a
+deployment's version changes, so each copy is only up to date about its own deployment: an engine's model, or the
+gateway's keys, limits and model list. Serve's `user_config` isn't used, because updating it pauses a replica's traffic.
 """
 
 from collections.abc import Callable, Mapping
@@ -42,7 +42,8 @@ def is_raylm_application(app_name: str) -> bool:
 
 
 def read_running_plans(app_name: str) -> list[ServePlan]:
-    """Returns the plan that serves requests and, during an upgrade, the one that is starting. Empty if nothing runs.
+    """Returns the plan that's serving requests, followed by the incoming plan during an upgrade. Empty if the
+    application doesn't exist.
 
     Raises:
         ServingError: raylm didn't create the application or can't determine what it runs.
@@ -67,7 +68,7 @@ def read_running_plans(app_name: str) -> list[ServePlan]:
             plans.append(_assemble_plan(deployments, partial(_read_target, app_name)))
         _read_every_field(plans)
         ingress = read_deployment_target(_get_ingress_name(deployments), app_name)
-    except Exception as error:  # other code has made the arguments, so unpickling can raise anything
+    except Exception as error:  # another program pickled the arguments, so unpickling can raise anything
         problem = (
             f"cannot determine what the application {app_name!r} runs ({type(error).__name__}: {first_line(error)}). "
             "It is being updated, or was started by another version of raylm."
@@ -76,14 +77,14 @@ def read_running_plans(app_name: str) -> list[ServePlan]:
             f"Try again, or use that version. If it is yours, raylm deploy --delete app_name={app_name} removes it."
         )
         raise ServingError("cluster", problem, remedy) from None
-    # The builder of a Serve configuration learns neither of them.
+    # With a Serve config file, `build_app` is never told the name or the route prefix, so take them from Serve.
     address = {"app_name": app_name, "route_prefix": list_route_prefixes().get(app_name) or "/"}
     plans = [plan.model_copy(update={"config": plan.config.model_copy(update=address)}) for plan in plans]
     return [_add_key_from_environment(plan, ingress) for plan in plans]
 
 
 def find_target_plan(app_name: str) -> ServePlan | None:
-    """Returns the plan with which Serve starts the replicas of an application, without asking a replica.
+    """Returns the plan that Serve gives an application's new replicas, without contacting any replica.
 
     Returns None if the application does not exist, raylm didn't create it, or this version cannot read its plan.
     """
@@ -110,7 +111,7 @@ def read_running_options(running: ServePlan) -> DeploymentOptions:
 
 
 def _has_raylm_deployments(app_name: str, deployments: Mapping[str, "DeploymentStatusOverview"]) -> bool:
-    """Returns whether all deployments have raylm's names, and the one that clients reach has got a ServePlan."""
+    """Returns whether the deployments are named the way raylm names them, and the ingress was given a ServePlan."""
     ingress = _get_ingress_name(deployments)
     others = [name for name in deployments if name != ingress]
     if ingress not in deployments or not all(name.startswith(f"{DIRECT_DEPLOYMENT}-") for name in others):
@@ -123,12 +124,12 @@ def _get_ingress_name(deployments: Mapping[str, "DeploymentStatusOverview"]) -> 
 
 
 def _has_older_replicas(deployment: "DeploymentStatusOverview") -> bool:
-    """Returns whether replicas of an older version than Serve's target may still serve requests."""
+    """Returns whether replicas from a previous version may still be serving requests."""
     return deployment.status in ("UPDATING", "DEPLOY_FAILED") and bool(deployment.replica_states.get("RUNNING"))
 
 
 def _add_key_from_environment(plan: ServePlan, target: DeploymentTarget) -> ServePlan:
-    """Adds a key that a Serve configuration has put into the environment of the deployment that clients reach."""
+    """Adds the API key from the ingress deployment's environment, where a Serve config file may have set it."""
     key = target.env_vars.get(KEY_VARIABLE)
     if not key:
         return plan
@@ -159,7 +160,7 @@ def _read_every_field(value: object) -> None:
 
 
 def _read_target(app_name: str, deployment: str) -> ServePlan:
-    """Returns the plan with which Serve starts replicas. Needs no replica: a model may be scaled to zero, or dead."""
+    """Returns the plan that Serve gives a deployment's new replicas. Works even if no replica is running."""
     plan: ServePlan = read_deployment_target(deployment, app_name).init_kwargs["plan"]
     return plan
 

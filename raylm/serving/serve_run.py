@@ -18,11 +18,12 @@ logger = logging.getLogger(__name__)
 
 @contextmanager
 def connect_for_serve_run() -> Iterator[None]:
-    """Connects for the block to the cluster that `serve run` is about to deploy to. Does nothing in other programs.
+    """Connects to the cluster that `serve run` is about to deploy to. Does nothing outside of `serve run`.
 
     Raises:
         ClusterError: The cluster can't be reached.
-        ServingError: It has applications. As of Ray 2.61, `serve run` deletes them all on Ctrl-C and on any error.
+        ServingError: The cluster already has applications. As of Ray 2.61, `serve run` deletes them all on Ctrl-C and
+            on any error.
     """
     context = click.get_current_context(silent=True)
     # With --reload, the application is built again while it's running.
@@ -32,7 +33,7 @@ def connect_for_serve_run() -> Iterator[None]:
     address = context.params["address"]
     cluster = find_cluster(address)
     if cluster is None:
-        os.environ[ADDRESS_VARIABLE] = LOCAL  # for the command's own `ray.init`, which trusts any record
+        os.environ[ADDRESS_VARIABLE] = LOCAL  # keeps the command's own `ray.init` from using a stale address
         yield
         return
     with connect_to_ray(address):

@@ -77,7 +77,7 @@ class Endpoint(ReadableResult):
         while True:
             time.sleep(_POLL_S)
             application = find_application(self.app_name)
-            # After an upgrade that failed, the previous replicas still respond.
+            # After a failed upgrade, the previous replicas still respond.
             has_failed = application and application.status == "DEPLOY_FAILED" and not is_ready(self.url)
             if application is None or application.status == "DELETING" or has_failed:
                 raise ServingError(self.model, "is no longer served: the application was deleted or has failed.")
@@ -125,7 +125,7 @@ def run_server(config: ServeConfig) -> Iterator[Endpoint]:
     startup = ExitStack()
     begin_phase = startup.enter_context(show_phases(describe_connecting(config.cluster_address)))
     with (
-        startup,  # ends the progress if Ray does not start
+        startup,  # closes the progress display if Ray fails to start
         clean_up_processes(has_own_ray=has_own_ray) as children,
         connect_to_ray(config.cluster_address),
         ExitStack() as cleanup,
@@ -158,7 +158,7 @@ def run_server(config: ServeConfig) -> Iterator[Endpoint]:
 def make_curl_command(args: ModelArgs, key_file: str | None, url: str, model: str) -> str:
     """Returns a curl command for a first request to a server.
 
-    The shell reads the API key, so the command does not contain it.
+    The command has the shell read the API key from its file or variable, so the key itself is never shown.
 
     Args:
         url: `http://HOST:PORT`, with the route prefix.
@@ -195,11 +195,11 @@ def _check_application_is_new(plan: ServePlan) -> None:
 
 
 def _is_replaced(plan: ServePlan, owner: bytes) -> bool:
-    """Returns whether another program has deployed an application under the name of the plan's.
+    """Returns whether another program has deployed its own application under this plan's name.
 
     Args:
-        owner: This program's id from `claim_application`. Serve's own commands don't claim, so versions are compared
-            too.
+        owner: This program's id from `claim_application`. Serve's own commands don't claim ownership, so model versions
+            are compared too.
     """
     app_name = plan.config.app_name
     application = find_application(app_name)

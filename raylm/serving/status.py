@@ -92,7 +92,7 @@ def wait_for_application(plan: ServePlan, url: str) -> None:
 
 
 def announce_activity(plan: ServePlan, text: str) -> None:
-    """Tells `wait_for_application` how far a starting replica has come, which restarts its timeout."""
+    """Reports a starting replica's progress to `wait_for_application`, which then restarts its timeout."""
     write_to_cluster(_make_activity_key(plan), text.encode())
 
 

@@ -1,4 +1,4 @@
-"""Compares a server's chat template, system prompt and image options with a model's or an adapter's training."""
+"""Checks that a server's chat template, system prompt and image options match a model's or adapter's training run."""
 
 import json
 import shlex

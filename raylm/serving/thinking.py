@@ -1,7 +1,7 @@
 """Picks vLLM's reasoning parser based on a model's chat template, and tells it whether thinking is on.
 
 The parsers see a request's template variables, but not the template's own defaults. A parser that wrongly assumes
-thinking returns the whole answer as `reasoning`, so a model only gets one if its template settles the question.
+thinking returns the whole answer as `reasoning`, so a parser is only chosen if the template shows when it's on.
 """
 
 from collections.abc import Mapping
@@ -20,7 +20,8 @@ class ReasoningParserSpec:
 
     Attributes:
         parser: Its name in vLLM.
-        switches: The template variables that it obeys. Without any, every prompt has to open the thinking.
+        switches: The template variables that the parser reads to tell if thinking is on. If there are none, every
+            prompt must end with the opening token.
         mark: A string that must appear in the chat template.
         tokens: The tokens that open and close the thinking.
     """
@@ -54,11 +55,11 @@ def make_thinking_options(args: ModelArgs, folder: str) -> dict[str, Any]:
     switch = find_switch(template)
     if switch and (default := find_switch_default(template, switch)) is not None:
         variables[switch.name] = default
-    variables |= find_default_variables(read_chat_template({}, folder))  # the export's, if its template is replaced
+    variables |= find_default_variables(read_chat_template({}, folder))  # keep these if the template is overridden
     variables |= engine.get("default_chat_template_kwargs") or {}
     options: dict[str, Any] = {"default_chat_template_kwargs": variables} if variables else {}
     is_chosen = "reasoning_parser" in engine or "reasoning_parser" in (engine.get("structured_outputs_config") or {})
-    is_excluded = engine.get("tool_call_parser", args.tool_call_parser) == "hf"  # it can't be combined with others
+    is_excluded = engine.get("tool_call_parser", args.tool_call_parser) == "hf"  # it rules out a reasoning parser
     if not (is_chosen or is_excluded or (switch and switch.name not in variables)):
         options["reasoning_parser"] = _detect_parser(template, switch.name if switch else None, folder)
     return options
@@ -70,14 +71,14 @@ def add_adapter_variables(body: dict[str, Any], variables: Mapping[str, Template
     if not variables or not isinstance(requested, dict) or not body.keys() & {"messages", "input"}:
         return
     defaults = dict(variables)
-    if _sets_effort(body):  # vLLM derives the switch from it
+    if _sets_effort(body):  # vLLM derives `enable_thinking` from the effort
         defaults.pop("enable_thinking", None)
     body["chat_template_kwargs"] = defaults | {name: value for name, value in requested.items() if value is not None}
 
 
 def _detect_parser(template: str, switch_name: str | None, folder: str) -> str | None:
-    source = remove_defaults(template)  # their text could contain any marks
-    if "/no_think" in source:  # a message can turn thinking off without the parser noticing: SmolLM3
+    source = remove_defaults(template)  # default values could contain a parser's mark by accident
+    if "/no_think" in source:  # as in SmolLM3, a message can turn thinking off without the parser noticing
         return None
     for spec in REASONING_PARSERS:
         opening = spec.tokens[0]

@@ -1,8 +1,8 @@
 """Finds what an upgrade would remove from a running server: settings, API keys and model names.
 
 A deployment describes the whole server and inherits nothing, so a forgotten setting would silently return to its
-default. Every setting is compared unless it's listed here, so new ones are protected too. Inheriting was rejected: the
-same command would then give different servers.
+default. Every setting is compared unless it's listed here, so new ones are protected too. If settings were inherited
+instead, the same command could produce different servers.
 """
 
 import json
@@ -23,9 +23,9 @@ from raylm.serving.status import OWN_APPLICATION_REMEDY
 from raylm.storage.urls import hide_secrets
 
 _MODEL_SETTINGS = ModelArgs.model_fields.keys() - {"name", "aliases"}
-"""Names are compared across all models, because they may move from one to another."""
+"""Settings compared per model. Names are compared across all models instead, because they can move between models."""
 _SERVER_SETTINGS = ServeArgs.model_fields.keys() - {*ModelArgs.model_fields, "models", "api_key_file", "gateway"}
-"""Keys are compared by their digests. An upgrade can't change the gateway, or the address that ServeConfig adds."""
+"""Settings compared per server. API keys are compared separately, and the gateway and address can't change."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,7 +34,7 @@ class _UpgradeLoss:
 
     Attributes:
         description: What it is and how to keep it.
-        keep: The override that keeps it, if a command line can.
+        keep: The command-line override that would keep it, if there is one.
         setting: Its key in `drop_settings`, if it's a setting.
     """
 
@@ -69,10 +69,10 @@ def check_upgrade(running: ServePlan, plan: ServePlan) -> None:
 
 
 def _compare_keys(running: ServePlan, plan: ServePlan) -> Iterator[_UpgradeLoss]:
-    """Compares the API keys.
+    """Yields a loss if the upgrade would drop or replace the API keys unintentionally.
 
-    A key in the environment may be there by accident. So it replaces another key from the environment only with
-    `api_key_file=null`, and it never replaces the keys of a file.
+    An API key in the environment may have been left there by accident. So it never replaces keys from a file, and it
+    only replaces an earlier environment key if the user passes `api_key_file=null`.
     """
     if not running.admission.keys or running.admission.keys == plan.admission.keys or plan.config.api_key_file:
         return
@@ -86,7 +86,7 @@ def _compare_keys(running: ServePlan, plan: ServePlan) -> Iterator[_UpgradeLoss]
 
 
 def _compare_model(old: PlannedModel, running: ServePlan, plan: ServePlan) -> Iterator[_UpgradeLoss]:
-    """Compares a running model with each model that gets one of its names."""
+    """Yields the names and settings that a running model would lose, comparing it with the models that replace it."""
     is_single = len(running.models) == len(plan.models) == 1
     successors = [new for new in plan.models if is_single or not set(old.names).isdisjoint(new.names)]
     lost_names = _list_lost_names(old, plan)
@@ -104,9 +104,9 @@ def _compare_model(old: PlannedModel, running: ServePlan, plan: ServePlan) -> It
 
 
 def _list_lost_names(old: PlannedModel, plan: ServePlan) -> list[str]:
-    """Returns the names of a running model that neither the plan nor its `drop_names` has.
+    """Returns a running model's names that are neither in the new plan nor listed in `drop_names`.
 
-    A new `name` is not enough to drop the old one: its author may not know that the application has other clients.
+    Setting a new `name` isn't enough to drop the old one, since the user may not know that other clients rely on it.
     """
     remaining = {name for model in plan.models for name in model.names} | set(plan.config.drop_names)
     return [name for name in old.names if name not in remaining]

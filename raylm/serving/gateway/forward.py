@@ -28,14 +28,14 @@ class ForwardedRequest(TypedDict):
 
 
 def make_forwarded_request(scope: Scope, body: bytes) -> ForwardedRequest:
-    """Returns the request for the engine: plain values, without the state and extensions of the gateway's server."""
+    """Copies a request into plain values for the engine, leaving out the ASGI server's state and extensions."""
     plain_scope = {key: scope[key] for key in _FORWARDED_KEYS if key in scope}
     plain_scope["headers"] = [(bytes(name), bytes(value)) for name, value in scope["headers"]]
     return {"scope": plain_scope, "body": body}
 
 
 async def stream_app_messages(app: App, request: ForwardedRequest) -> AsyncIterator[list[Message]]:
-    """Runs the request through the app and yields the messages that it sends. Raises the errors of the app.
+    """Runs the request through the app and yields its messages in batches. Re-raises the app's errors.
 
     Closing the iterator cancels the app, and reports a disconnect to any of its tasks that are still running.
     """

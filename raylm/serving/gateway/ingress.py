@@ -63,7 +63,7 @@ class EngineRoute:
 
 
 class RoutedEngine(NamedTuple):
-    """The deployment of one model."""
+    """A model's routing settings and the handle to its deployment."""
 
     route: EngineRoute
     handle: "DeploymentHandle"
@@ -73,7 +73,9 @@ class Gateway:
     """Holds the engine handles for the lifetime of a Serve replica.
 
     Args:
-        admission: Its limits apply to all engines together, because there is only one gateway.
+        routes: Each model's deployment and names.
+        engines: The deployments' handles, by deployment name.
+        admission: API keys and limits. The limits apply to all engines together, because there is only one gateway.
     """
 
     async def __init__(  # type: ignore[misc]  # Serve awaits it
@@ -83,7 +85,7 @@ class Gateway:
         admission: AdmissionSettings,
         plan: ServePlan | None = None,
     ) -> None:
-        """Returns when every engine is ready. Until then the previous gateway, if there is one, keeps serving."""
+        """Waits until every engine is ready. Meanwhile, any previous gateway keeps serving."""
         self._plan = plan
         node_key = os.environ.get(KEY_VARIABLE)
         if node_key:
@@ -164,7 +166,7 @@ class GatewayApp:
         return await are_engines_up([engine.route for engine in self._engines])
 
     async def _get_health(self, _: Request) -> Response:
-        """Responds with 200 if each model has a running replica or may have none, else 503."""
+        """Responds with 200 if every model has a running replica or can scale to zero, and 503 otherwise."""
         return Response(status_code=200 if await self._are_up() else 503)
 
     async def _list_models(self, request: Request) -> Response:
@@ -176,7 +178,7 @@ class GatewayApp:
 
 
 async def _fetch_model_cards(engine: RoutedEngine, request: ForwardedRequest) -> list[JsonValue]:
-    """Returns the models that an engine lists. For a model without replicas, returns its names and starts none."""
+    """Returns an engine's /v1/models entries. If no replica answers, lists the model's names without starting one."""
     from ray.exceptions import RayError
     from ray.serve.exceptions import RayServeException
 
@@ -185,7 +187,7 @@ async def _fetch_model_cards(engine: RoutedEngine, request: ForwardedRequest) ->
         bodies = await handle.broadcast("fetch_body", request).results_async(timeout_s=_LIST_TIMEOUT_S)
         return list(json.loads(bodies[0])["data"])
     except (IndexError, KeyError, ValueError, TimeoutError, RayError, RayServeException):
-        # From `owned_by`, `raylm evaluate` knows that it can send vLLM's own parameters.
+        # `owned_by` tells `raylm evaluate` that it can send vLLM-specific parameters.
         return [{"id": name, "object": "model", "owned_by": "vllm"} for name in route.names]
 
 
@@ -227,7 +229,7 @@ def _read_model_from_json(body: bytes) -> JsonValue:
 
 
 def _read_model_from_form(body: bytes) -> str | None:
-    """Returns `model` from a form with a file, which audio routes accept."""
+    """Returns `model` from a multipart form, as sent to the audio routes."""
     match = _FORM_MODEL.search(body)
     return match[1].decode(errors="replace") if match else None
 

@@ -99,7 +99,7 @@ def resolve_adapters(args: ModelArgs) -> ResolvedAdapters:
     def find_run_rank(name: str) -> int | None:
         with suppress(ModelError, OSError, StorageError):
             rank = store.check(name, linear_shapes, max_rank)
-            resolve_model(to_location(parse_path(str(args.adapters)) / name))  # warns if training went on
+            resolve_model(to_location(parse_path(str(args.adapters)) / name))  # warns if it trained past its export
             return rank
         return None
 

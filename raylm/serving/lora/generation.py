@@ -1,4 +1,4 @@
-"""Gives requests for an adapter the sampling defaults and end tokens that its merged model has.
+"""Applies an adapter's sampling defaults and end tokens to its requests, so that it behaves like its merged model.
 
 vLLM reads only the base model's generation_config.json. Changing the engine's defaults would change the base model's
 replies too, and adapters can differ from each other, so the settings are applied to each request.
@@ -39,14 +39,14 @@ class AdapterSampling:
         """Fills in the settings that a request leaves out. Raises ModelError if the adapter's file is invalid."""
         if not body.keys() & {"messages", "input", "prompt"}:
             return
-        defaults = _read_settings(adapter_folder) or self._inherited  # PEFT saves none
+        defaults = _read_settings(adapter_folder) or self._inherited  # PEFT saves no generation config
         for key in self._keys:
             if body.get(key) is None and defaults.get(key) is not None:
                 body[key] = defaults[key]
 
 
 def add_adapter_end_tokens(engine: "AsyncLLM") -> None:
-    """Ends an adapter's completions at its own end tokens too. Not every route has a request field for them."""
+    """Makes completions also stop at their adapter's end tokens. Not every route has a request field for them."""
     vocabulary = range(engine.model_config.get_vocab_size())  # with min_tokens, other ids could kill the engine
 
     def generate_until_end(

@@ -98,7 +98,7 @@ class AdapterPool:
             ) from None
 
     async def _refresh(self, name: str) -> "LoRARequest":
-        """Returns the adapter in the current version of its files, or the loaded version if that fails."""
+        """Loads the adapter if its files are new or have changed. If that fails, keeps any version already loaded."""
         loaded = self._loaded.get(name)
         try:
             version = await asyncio.to_thread(self._store.read_version, name)

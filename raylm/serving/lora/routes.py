@@ -1,8 +1,8 @@
 """Lets clients request adapters by name in vLLM's app, and adds them to its model list.
 
 vLLM's routes look up `model` in a table of adapters. Before the route runs, the adapter that a request names is loaded
-and added to this table. vLLM's own resolver plugins are not used, because they resolve a name only once, do not know
-versions, and give no reason if they refuse an adapter.
+and added to this table. vLLM's resolver plugins aren't used, because they resolve a name only once, have no notion of
+versions, and give no reason when they reject an adapter.
 """
 
 import asyncio
@@ -37,7 +37,8 @@ logger = logging.getLogger("ray.serve")  # the replica's log
 
 
 def _check_planned_adapter(store: AdapterStore, name: str, base: BaseSample, planned: Mapping[str, str]) -> None:
-    """Fails an upgrade to the wrong base model. The plan can't tell for a Hub model that wasn't downloaded yet."""
+    """Raises ServingError if a planned adapter was trained on a different base model. The replica checks this too,
+    because planning can't check a Hub model that hasn't been downloaded yet."""
     try:
         with suppress(OSError, StorageError):  # the base model is served even if the storage does not respond
             store.check_base(name, base)
@@ -47,7 +48,7 @@ def _check_planned_adapter(store: AdapterStore, name: str, base: BaseSample, pla
 
 
 def _is_replaced(name: str, record: ExportRecord | None, planned: Mapping[str, str]) -> bool:
-    """Returns whether another export has replaced a planned adapter. It must not keep a replica from restarting."""
+    """Returns whether an adapter was re-exported after planning. If so, its errors must not block a restart."""
     return record is not None and name in planned and planned[name] != identify_export(record)
 
 
@@ -72,7 +73,7 @@ async def serve_adapters(
         planned: `PlannedModel.adapters`. Versions that were exported since then are checked only when they are loaded.
 
     Raises:
-        ServingError: A planned adapter belongs on another model, or is the single `adapter` and can't be loaded.
+        ServingError: A planned adapter was trained on another model, or the single `adapter` can't be loaded.
     """
     store = open_adapter_store(args)
     if store is None:

@@ -2,7 +2,7 @@
 
 A run directory that has exported an adapter also counts as an adapter folder.
 
-A name from a client is used in a path only if it is a single path component. Links are followed only in the folder.
+A client's adapter name is only used in a path if it's a single path component. Symlinks can't lead outside the folder.
 """
 
 import hashlib
@@ -43,11 +43,15 @@ class AdapterStore:
     """The adapters at a path or URI, by name. Methods raise OSError or StorageError if they can't be read."""
 
     def __init__(self, location: str, *, is_single: bool = False, rope: RopeConfig | None = None) -> None:
-        """Raises ServingError if the location is not supported.
+        """Validates the location without reading from it.
 
         Args:
+            location: A local folder or an object storage URI.
             is_single: Whether the location is a single adapter, named after its run or else its folder.
-            rope: The server's scaling, which all of its adapters share.
+            rope: The server's RoPE scaling, which every adapter must match.
+
+        Raises:
+            ServingError: The URI scheme isn't supported, or a single adapter's folder name has invalid characters.
         """
         self._rope = rope
         scheme = get_scheme(location)
@@ -126,7 +130,7 @@ class AdapterStore:
         return check_servable(config, shapes, where, linear=linear, max_rank=max_rank)
 
     def check_base(self, name: str, base: BaseSample) -> None:
-        """Raises ModelError if an adapter is known to belong on another model."""
+        """Raises ModelError if an adapter is known to have been trained on another model."""
         check_adapter_base(self._get_path(name, BASE_FILE).parent, base, f"adapter {name}")
 
     def read_record(self, name: str) -> ExportRecord | None:
@@ -145,13 +149,13 @@ class AdapterStore:
 
     @cached_property
     def _root(self) -> AnyPath:
-        """The folder with the adapter folders. A link isn't resolved, because it may be pointed elsewhere later."""
+        """The folder that contains the adapter folders. Symlinks aren't resolved, since they may be repointed later."""
         path = RemotePath.from_url(self._location) if get_scheme(self._location) else Path(self._location)
         return path.parent if self._single_folder else path
 
     @cached_property
     def _served_name(self) -> str:
-        """The name of a single adapter. Every run calls its folder `adapter`, so that gets the run's name."""
+        """A single adapter's name: its folder's name, or its run's name if it's a run's `adapter` folder."""
         if self._single_folder == "adapter" and _VALID_NAME.fullmatch(self._root.name):
             with suppress(OSError, StorageError):  # permissions may cover only the adapter
                 if (self._root / MARKER).is_file():

@@ -23,7 +23,7 @@ NUM_FILES = 5
 class _PrivateFile(RotatingFileHandler):
     """A rotating file that only its owner can read.
 
-    It accepts lines, because creating a `LogRecord` for each would take as long as the rest of admission control.
+    It takes raw lines, because creating a `LogRecord` for each would take as long as the rest of admission control.
     """
 
     stream: Any  # binary, unlike in the base class
@@ -47,7 +47,7 @@ def _open_private(path: str, flags: int) -> int:
 
 
 def _encode_json_line(value: Mapping[str, Any]) -> bytes:
-    """Returns a value as a line of JSON. The module `json` would need most of the time of admission control."""
+    """Encodes a value as a JSON line. Uses msgspec, since `json` would take most of admission control's time."""
     try:
         return msgspec.json.encode(value) + b"\n"
     except UnicodeEncodeError:  # a client's text can contain half of a surrogate pair
@@ -58,7 +58,7 @@ _file: _PrivateFile | None = None
 
 
 def open_access_log(file: Path | None) -> None:
-    """Sends the access log to this file from now on. Without one, nothing is logged."""
+    """Sends the access log to this file from now on. None turns the log off."""
     global _file
     if _file:
         _file.close()

@@ -173,7 +173,7 @@ class AdmissionMiddleware:
         """Refuses the request or passes it to the app. Only POST requests count against rate limits and queue."""
         scope = context.scope
         send = context.send
-        if context.is_health_check:  # has no key, so its body is not buffered
+        if context.is_health_check:  # unauthenticated, so don't buffer its body
             await self._app(scope, receive, send)
             return
         if problem := self._describe_host_problem(scope):
@@ -208,13 +208,13 @@ class AdmissionMiddleware:
                 self._queue.release()
 
     def _describe_host_problem(self, scope: Scope) -> str | None:
-        """Returns why the request's `Host` is refused, or None. A key already keeps other websites out."""
+        """Returns why the request's `Host` is refused, or None. Skipped with API keys, which keep websites out."""
         if self._settings.keys or self._on_all_interfaces or not arrived_on_loopback(scope):
             return None
         return describe_host_problem(Headers(scope=scope), self._settings.allowed_hosts, any_interface=True)
 
     def _authenticate(self, context: "RequestContext") -> bool:
-        """Assigns the request to its key. Returns False if a key is needed and the request has no valid one."""
+        """Looks up the request's API key and rate limiter. Returns False if a required key is missing or invalid."""
         key = authenticate(self._settings.keys, context.headers)
         if key is not None:
             context.log["key"] = key.name
@@ -225,7 +225,7 @@ class AdmissionMiddleware:
         return True
 
     async def _receive_body(self, context: "RequestContext", receive: Receive) -> Receive | None:
-        """Reads the full body first, so that a slow client does not occupy a slot of the engine.
+        """Reads the full body first, so that a slow client doesn't occupy an engine slot.
 
         Returns:
             A `receive` that replays the body, or None if the client has disconnected or was refused.
@@ -264,7 +264,7 @@ class AdmissionMiddleware:
         return replay_body
 
     async def _wait_for_slot(self, queue: RequestQueue, context: "RequestContext", receive: Receive) -> bool:
-        """Waits for a slot of the engine. Returns False if the queue is full or the client disconnects first.
+        """Waits for an engine slot. Returns False if the queue is full or the client disconnects first.
 
         A request that gets no slot does not count against the rate limit.
         """
@@ -289,7 +289,7 @@ class AdmissionMiddleware:
         return has_slot
 
     async def _handle_websocket(self, context: "RequestContext", receive: Receive) -> None:
-        """Accepts a websocket if it has a key. It counts as one request, and has neither queue nor timeout."""
+        """Applies the host, key and rate checks to a websocket. It counts as one request, with no queue or timeout."""
         is_allowed = self._describe_host_problem(context.scope) is None and self._authenticate(context)
         if is_allowed and context.rate_limiter.admit(self._clock()) is None:
             context.log |= {"status": 101, "outcome": "complete"}
@@ -384,6 +384,6 @@ class RequestContext:
 
 @cache
 def _render_chat_page() -> bytes:
-    """Returns the chat page. Everybody can open it, so it is the same for all servers and contains no data."""
+    """Returns the chat page. It's served without authentication, so it contains no server-specific data."""
     body = f"<main>{render('reports/pages/chat.html.jinja')}</main>"
     return render_document("raylm", body, scripts=["reports/pages/chat.js"], is_served=True).encode()

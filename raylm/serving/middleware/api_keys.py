@@ -22,7 +22,7 @@ from raylm.storage.urls import to_local_path
 
 KEY_VARIABLE = "VLLM_API_KEY"
 DEFAULT_KEY_NAME = "default"
-"""Name of a key that is not from a YAML list."""
+"""The name given to a key from a text file or the environment."""
 NO_KEY = "none"
 """Value of `api_key_file` for a server without keys."""
 _REMEDY = "Write a list of entries such as `{name: alice, key: …}` or `{name: bob, sha256: …}`."
@@ -112,7 +112,7 @@ def read_api_keys(file: str | None) -> tuple[ApiKey, ...]:
 
 
 def make_single_key(key: str) -> ApiKey:
-    """Returns the only key of a server, from a text file or the environment."""
+    """Returns the `ApiKey` for a single key from a text file or the environment."""
     return ApiKey(DEFAULT_KEY_NAME, hash_key(key))
 
 
@@ -150,7 +150,7 @@ class ApiKeyEntry(BaseConfig):
 
 
 def _describe_first_error(error: ValidationError) -> str:
-    """Describes the first error, without values and names of unknown fields, because these may be keys."""
+    """Describes the first validation error. Omits values and unknown field names, since either could be an API key."""
     details = error.errors(include_url=False, include_input=False)[0]
     if details["type"] == "value_error":
         return str(details["ctx"]["error"])

@@ -36,7 +36,7 @@ def describe_host_problem(headers: Headers, allowed_hosts: Collection[str], *, a
 def arrived_on_loopback(scope: Scope) -> bool:
     """Returns whether the client connected to a loopback address.
 
-    The `host` setting can't tell: `serve run` doesn't have it, and a running Serve keeps its own address.
+    The `host` setting isn't reliable here: `serve run` doesn't have it, and an already running Serve ignores it.
     """
     server = scope.get("server")
     address = _parse_address(server[0]) if server else None

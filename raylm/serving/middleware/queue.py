@@ -21,9 +21,10 @@ class RequestQueue:
         return True
 
     def enqueue(self, key: str | None) -> "asyncio.Future[bool]":
-        """Returns a future for the next slot of this key. Its result is false if the queue is full.
+        """Queues a request. Returns a future that resolves to True when it gets a slot, or False if it's refused.
 
-        If the queue is full and another key has more requests in it, the newest request of that key is refused instead.
+        If the queue is full but another API key has more requests waiting, that key's newest request is refused
+        instead.
         """
         future: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
         if sum(map(len, self._queues.values())) >= self._max_waiting:
@@ -46,7 +47,7 @@ class RequestQueue:
                 del self._queues[key]
 
     def release(self) -> None:
-        """Gives a slot to the next key, or keeps it free."""
+        """Hands a slot to the next key's oldest request, or frees it if no request is waiting."""
         if not self._queues:
             self._num_free += 1
             return

@@ -58,8 +58,8 @@ _CURRENT: ContextVar[RequestUsage | None] = ContextVar("raylm_request_usage", de
 def track_engine_requests(engine: "AsyncLLM", *, share_prefix_cache: bool = False) -> None:
     """Starts tracking which HTTP request created each engine request.
 
-    Unless share_prefix_cache is set, the `cache_salt` of a request is combined with the name of its API key. Every
-    route passes here before the engine, so no client can reach the cached prefixes of another key.
+    Unless share_prefix_cache is set, the `cache_salt` of a request is combined with the name of its API key. This
+    applies to every route, so a client can never hit another key's cached prefixes.
     """
 
     def prepare(request: "EngineCoreRequest") -> None:
@@ -67,7 +67,7 @@ def track_engine_requests(engine: "AsyncLLM", *, share_prefix_cache: bool = Fals
         if usage is None:
             return
         if usage.is_cancelled:
-            raise asyncio.CancelledError  # a handler of vLLM that still runs after its request
+            raise asyncio.CancelledError  # a vLLM handler is still running after its request was canceled
         if usage.key is not None and not share_prefix_cache:
             request.cache_salt = hashlib.sha256(json.dumps([usage.key, request.cache_salt]).encode()).hexdigest()
 
