@@ -296,7 +296,7 @@ def is_connected() -> bool:
     return bool(ray and ray.is_initialized())
 
 
-def is_local(address: str | None) -> bool:
+def would_start_ray(address: str | None) -> bool:
     """Returns whether `connect_to_ray` would start a local Ray."""
     return not (is_connected() or find_cluster(address))
 
@@ -308,7 +308,7 @@ def uses_cluster(address: str | None) -> bool:
 
 def describe_connecting(address: str | None) -> str:
     """Returns the progress text shown while `connect_to_ray` runs."""
-    return "starting Ray" if is_local(address) else "connecting to Ray"
+    return "starting Ray" if would_start_ray(address) else "connecting to Ray"
 
 
 def uses_local_ray() -> bool:

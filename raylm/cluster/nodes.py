@@ -2,7 +2,7 @@
 
 import os
 
-from raylm.cluster.connection import connect_to_ray, count_usable_gpus, is_local
+from raylm.cluster.connection import connect_to_ray, count_usable_gpus, would_start_ray
 from raylm.cluster.gpus import list_avoided_gpus, read_visible_gpus
 from raylm.cluster.placement import ACCELERATOR_LABEL, ACCELERATOR_PREFIX, Node, list_nodes
 from raylm.cluster.ray_internals import detect_gpu_type
@@ -17,7 +17,7 @@ def find_nodes(address: str | None) -> list[Node]:
     Raises:
         ClusterError: The cluster can't be reached.
     """
-    if not is_local(address):
+    if not would_start_ray(address):
         with connect_to_ray(address):
             return list_nodes()
     resources = {"CPU": count_cores(), "GPU": count_usable_gpus()}

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 
-from raylm.cluster.connection import connect_to_ray, is_local, is_on_cluster
+from raylm.cluster.connection import connect_to_ray, is_on_cluster, would_start_ray
 from raylm.cluster.discovery import LOCAL, make_no_cluster_error
 from raylm.cluster.ray_internals import list_route_prefixes
 from raylm.config.serving import DEFAULT_APP_NAME, ServeConfig
@@ -267,7 +267,7 @@ def _describe_running(app_name: str) -> Deployment:
 @contextmanager
 def _connect_to_cluster(address: str | None) -> Iterator[None]:
     """Like `connect_to_ray`, but never starts a local Ray, which would end with this process."""
-    if is_local(address):
+    if would_start_ray(address):
         raise make_no_cluster_error("raylm deploy")
     if address == LOCAL and is_on_cluster():
         problem = "is local, but this process is connected to a cluster."

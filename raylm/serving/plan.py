@@ -16,7 +16,7 @@ from typing import Any
 
 from pydantic import Field
 
-from raylm.cluster.connection import connect_to_ray, is_local
+from raylm.cluster.connection import connect_to_ray, would_start_ray
 from raylm.cluster.hardware import find_hardware
 from raylm.cluster.nodes import find_nodes
 from raylm.cluster.placement import Node, should_use_gpus
@@ -286,7 +286,7 @@ def _plan_model(
     else:
         num_gpus = 0.0
     check_placement_group(entry, num_gpus)
-    if is_local(address):
+    if would_start_ray(address):
         check_4bit_support(entry)
     check_quantization(entry.model, files, use_gpu=num_gpus > 0)
     warn_if_change_is_lost(folder, entry.dtype, use_gpu=num_gpus > 0, revision=revision)
@@ -322,7 +322,7 @@ def _plan_model(
 
 
 def _plan_replica_split(args: ModelArgs, folder: str, address: str | None, running: Sequence[PlannedModel]) -> Split:
-    with nullcontext() if is_local(address) else connect_to_ray(address):
+    with nullcontext() if would_start_ray(address) else connect_to_ray(address):
         hardware = find_hardware(args.placement, use_gpu=True)
     arguments = {**args.engine, "dtype": args.dtype, "max_model_len": args.max_model_len}
     if args.speculation and args.speculation.model:

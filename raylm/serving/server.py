@@ -10,7 +10,7 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from typing import Any
 
-from raylm.cluster.connection import connect_to_ray, describe_connecting, is_local, uses_local_ray
+from raylm.cluster.connection import connect_to_ray, describe_connecting, uses_local_ray, would_start_ray
 from raylm.config.serving import DEFAULT_APP_NAME, ModelArgs, ServeConfig
 from raylm.engines.tool_parsers import lacks_chat_template
 from raylm.engines.vllm_engine import check_vllm
@@ -91,7 +91,7 @@ def plan_endpoint(config: ServeConfig) -> ServePlan:
             the same name or conflicts with the plan.
     """
     address = config.cluster_address
-    if is_local(address):
+    if would_start_ray(address):
         return plan_server(config)
     with connect_to_ray(address, num_cpus=0):
         plan = plan_server(config)
@@ -113,7 +113,7 @@ def run_server(config: ServeConfig) -> Iterator[Endpoint]:
         ServingError: The server can't start. If an engine fails, the message includes the reason.
     """
     logger.info("preparing the server")
-    has_own_ray = is_local(config.cluster_address)
+    has_own_ray = would_start_ray(config.cluster_address)
     early_plan = None
     if has_own_ray:  # reports errors before Ray starts, which takes seconds
         check_port(config.host, config.port)

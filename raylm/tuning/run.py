@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from raylm.cluster.connection import connect_to_ray, connect_when_needed, is_local
+from raylm.cluster.connection import connect_to_ray, connect_when_needed, would_start_ray
 from raylm.cluster.placement import list_nodes
 from raylm.cluster.ray_jobs import check_shared_folder, exclude_from_uploads, make_job_paths_relative
 from raylm.config.load import Overrides, load_config, to_yaml
@@ -255,7 +255,7 @@ def _run(
     config = configs.config
     runs = [resolved.config for _, resolved in samples]
     cluster = runs[0].cluster
-    num_cpus = count_local_cpus(runs, config.max_concurrent_trials) if is_local(cluster.address) else 1
+    num_cpus = count_local_cpus(runs, config.max_concurrent_trials) if would_start_ray(cluster.address) else 1
     with connect_to_ray(cluster.address, num_cpus=num_cpus), work_folder(configs.sweep_dir / "data") as scratch:
         with _name_file_in_errors(source):
             resources, concurrency = plan_resources(runs, config.resources, config.max_concurrent_trials, list_nodes())

@@ -11,7 +11,7 @@ from datetime import date
 from pathlib import Path
 from typing import Any
 
-from raylm.cluster.connection import is_local
+from raylm.cluster.connection import would_start_ray
 from raylm.cluster.ray_jobs import make_job_paths_relative
 from raylm.config.base import Mark, attach_objects, flatten_settings, read_scalars
 from raylm.config.load import check_key, load_config, read_yaml
@@ -265,7 +265,7 @@ class TrialConfigs:
                 "space", "no `when` condition is ever met: all trials would equal the base.", "Correct the conditions."
             )
         configs = [self.build(number, point) for number, point in enumerate(points)]
-        if is_local(configs[0].cluster.address):
+        if would_start_ray(configs[0].cluster.address):
             count_local_cpus(configs, self.config.max_concurrent_trials)
         pairs = list(zip(configs, points, strict=True))
         samples = [pairs[index] for index in _cover_values(points)]

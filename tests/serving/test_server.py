@@ -296,7 +296,7 @@ def cluster(monkeypatch: pytest.MonkeyPatch) -> mock.MagicMock:
         "run_proxy": nullcontext(HttpProxy("127.0.0.1", 9000, "haproxy", has_tls=False)),
         "clean_up_processes": nullcontext(cluster.children),
         **dict.fromkeys(("connect_to_ray", "hold_application_lock", "hold_serve_lock"), nullcontext()),
-        **dict.fromkeys(("is_local", "uses_local_ray"), False),
+        **dict.fromkeys(("would_start_ray", "uses_local_ray"), False),
         **dict.fromkeys(("claim_application", "read_owner"), b"me"),
         **dict.fromkeys(("describe_connecting", "describe_application"), "text"),
         **dict.fromkeys(("find_application", "check_other_applications", "submit_application")),

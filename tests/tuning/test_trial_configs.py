@@ -205,7 +205,7 @@ def test_errors_are_raised_before_ray_starts(
     message: str,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("raylm.tuning.trial_configs.is_local", lambda _: True)  # the tests may have a cluster
+    monkeypatch.setattr("raylm.tuning.trial_configs.would_start_ray", lambda _: True)  # the tests may have a cluster
     with pytest.raises(kind, match=message):
         make_trial_configs(settings, override).check()
 

@@ -6,7 +6,7 @@ raylm owns: the command line's, and a sweep's actors.
 
 from functools import partial
 
-from raylm.cluster.connection import is_local, is_on_cluster, uses_local_ray
+from raylm.cluster.connection import is_on_cluster, uses_local_ray, would_start_ray
 from raylm.cluster.discovery import LOCAL
 from raylm.cluster.nodes import find_nodes
 from raylm.cluster.ray_internals import is_node_draining
@@ -25,7 +25,7 @@ def fits_in_process(config: TrainConfig) -> bool:
     cluster = config.cluster
     if config.strategy != "single" or cluster.placement.selects_nodes:
         return False
-    if not (is_local(cluster.address) or uses_local_ray()):
+    if not (would_start_ray(cluster.address) or uses_local_ray()):
         return False
     return not (resolve_use_gpu(cluster, find_nodes(LOCAL)) if cluster.use_gpu == "auto" else cluster.use_gpu)
 

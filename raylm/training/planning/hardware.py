@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass, replace
 
-from raylm.cluster.connection import connect_to_ray, is_connected, is_local
+from raylm.cluster.connection import connect_to_ray, is_connected, would_start_ray
 from raylm.cluster.discovery import LOCAL
 from raylm.cluster.hardware import Gpu, Hardware, find_hardware
 from raylm.cluster.nodes import find_nodes
@@ -108,7 +108,7 @@ def find_planned_machines(config: TrainConfig, memory_gib: float | None) -> Mach
         ConfigError: The workers' memory is unknown, and `memory_gib` isn't given.
     """
     cluster = config.cluster
-    with nullcontext() if is_local(cluster.address) else connect_to_ray(cluster.address):
+    with nullcontext() if would_start_ray(cluster.address) else connect_to_ray(cluster.address):
         nodes = find_nodes(cluster.address)
         machines = find_machines(config, divide_gpus(config, Resources(use_gpu=resolve_use_gpu(cluster, nodes)), nodes))
     if memory_gib is None:

@@ -21,7 +21,7 @@ from urllib.parse import quote
 
 import uvicorn
 
-from raylm.cluster.connection import connect_to_ray, is_local
+from raylm.cluster.connection import connect_to_ray, would_start_ray
 from raylm.cluster.ray_internals import has_started_ray
 from raylm.cluster.ray_jobs import check_outlasts_job
 from raylm.config.ui import UiConfig
@@ -209,7 +209,7 @@ def _has_cluster(address: str | None) -> bool:
     """
     ray = sys.modules.get("ray")  # if it is not imported, it is not connected
     if not (ray and ray.is_initialized()):
-        return not is_local(address)
+        return not would_start_ray(address)
     if not has_started_ray():
         return address != "local"
     if address not in (None, "auto", "local"):
