@@ -159,7 +159,7 @@ def _connect(ray: ModuleType, address: str | None, num_cpus: int) -> Iterator[No
         level = choose_log_level(logging.WARNING)
         try:
             # Without the override, Ray refuses a variable that `ray job submit` has set too.
-            with keep_sigterm_handler(), _set_variables({"RAY_OVERRIDE_JOB_RUNTIME_ENV": "1"}):
+            with keep_sigterm_handler(), set_variables({"RAY_OVERRIDE_JOB_RUNTIME_ENV": "1"}):
                 ray.init(address=remote, runtime_env=runtime_env, log_to_driver=False, logging_level=level)
         except (ConnectionError, RuntimeError, ValueError, ray.exceptions.AuthenticationError) as error:
             raise make_connection_error(remote, error) from None
@@ -358,7 +358,7 @@ def _start_local(ray: ModuleType, num_cpus: int) -> None:
                 ignore_uv_run(),
                 _keep_token_private(),
                 _set_executable(python),
-                _set_variables(variables),
+                set_variables(variables),
             ):
                 ray.init(
                     address="local",
@@ -427,11 +427,12 @@ def quiet_ray() -> None:
 
 def set_default_variables(values: Mapping[str, str]) -> AbstractContextManager[None]:
     """Sets environment variables within the block, except those that are already set."""
-    return _set_variables({name: value for name, value in values.items() if name not in os.environ})
+    return set_variables({name: value for name, value in values.items() if name not in os.environ})
 
 
 @contextmanager
-def _set_variables(values: Mapping[str, str]) -> Iterator[None]:
+def set_variables(values: Mapping[str, str]) -> Iterator[None]:
+    """Sets environment variables within the block, and restores their previous values afterward."""
     previous = {name: os.environ[name] for name in values if name in os.environ}
     os.environ.update(values)
     try:

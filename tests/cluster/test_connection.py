@@ -16,11 +16,11 @@ from ray._private.utils import check_version_info
 
 from raylm.cluster.connection import (
     _keep_token_private,
-    _set_variables,
     call_on_nodes,
     check_address,
     connect_to_ray,
     set_default_variables,
+    set_variables,
 )
 from raylm.cluster.discovery import make_connection_error
 from raylm.data.stages import as_stage, from_values, place_work, stream_values
@@ -167,7 +167,7 @@ def test_without_a_home_the_users_token_is_kept(variable: str) -> None:
 
 def test_the_users_variables_are_restored(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("RAY_TMPDIR", "long")
-    with _set_variables({"RAY_TMPDIR": "short"}), set_default_variables({"RAY_TMPDIR": "default", "RAYLM_NEW": "1"}):
+    with set_variables({"RAY_TMPDIR": "short"}), set_default_variables({"RAY_TMPDIR": "default", "RAYLM_NEW": "1"}):
         assert (os.environ["RAY_TMPDIR"], os.environ["RAYLM_NEW"]) == ("short", "1")
     assert (os.environ["RAY_TMPDIR"], os.environ.get("RAYLM_NEW")) == ("long", None)
 
