@@ -99,7 +99,7 @@ def no_ray_in_fast_tests(request: pytest.FixtureRequest) -> Iterator[None]:
 
     with pytest.MonkeyPatch.context() as patch:  # not the fixture, which tests may undo
         if suite_of(request.node) in ("fast", "lint"):
-            patch.setattr("raylm.cluster.connection._start_local", refuse)
+            patch.setattr("raylm.cluster.connection.start_local_ray", refuse)
         yield
 
 

@@ -173,7 +173,7 @@ def _connect(ray: ModuleType, address: str | None, num_cpus: int) -> Iterator[No
     else:
         logger.info("starting a local Ray instance")
         with set_default_variables(LOCAL_ENVIRONMENT):
-            _start_local(ray, num_cpus)
+            start_local_ray(ray, num_cpus)
     # Ray Data also reads _USAGE in this process, and would start an actor that collects usage statistics.
     variables = {_OWN_RAY: "0"} if remote else {_OWN_RAY: "1", _USAGE: "0"}  # a parent process may have a local Ray
     is_over = threading.Event()
@@ -335,7 +335,7 @@ def is_on_cluster() -> bool:
     return is_connected() and not uses_local_ray() and not has_started_ray()
 
 
-def _start_local(ray: ModuleType, num_cpus: int) -> None:
+def start_local_ray(ray: ModuleType, num_cpus: int) -> None:
     """Starts Ray locally. Tries twice, because a busy machine can exceed Ray's 30-second startup timeout.
 
     Raises:

@@ -209,7 +209,7 @@ def test_a_checkout_that_is_not_installed_can_be_served(monkeypatch: pytest.Monk
 def test_a_dry_run_prints_the_plan_and_starts_nothing(
     served_model_dir: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raylm.cluster.connection._start_local", pytest.fail)
+    monkeypatch.setattr("raylm.cluster.connection.start_local_ray", pytest.fail)
     options = ["aliases=[a]", "max_model_len=64", "port=8123"]
     assert main(["serve", str(served_model_dir), "--dry-run", "--json", *options]) == 0
     found = json.loads(capsys.readouterr().out)
