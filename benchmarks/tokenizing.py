@@ -34,8 +34,9 @@ import psutil
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
 from benchmarks.rounds import NUM_ROUNDS, take_turns
-from raylm.cluster.connection import connect_to_ray, set_default_variables
+from raylm.cluster.connection import connect_to_ray
 from raylm.config.data import DataConfig
+from raylm.utils.environment import set_default_variables
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase

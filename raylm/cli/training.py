@@ -12,13 +12,14 @@ from collections.abc import Iterator, Sequence
 
 import raylm
 from raylm.cli.arguments import Commands, add_command, add_group, add_settings
-from raylm.cluster.connection import WORKER_ENVIRONMENT, set_default_variables
+from raylm.cluster.connection import WORKER_ENVIRONMENT
 from raylm.config.load import dump_yaml, is_yaml_file, load_config, replace_overrides
 from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError, ErrorReport, RaylmError
 from raylm.schemas import list_schemas, locate_schema
 from raylm.sdk.training import start_or_resume_sweep
 from raylm.storage.urls import hide_secrets, redact_secrets
+from raylm.utils.environment import set_default_variables
 from raylm.utils.silence import log_when_silent
 
 _TRAIN_CONFIG = "raylm.config.train:TrainConfig"

@@ -9,7 +9,7 @@ import signal
 import socket
 import sys
 import threading
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from contextvars import ContextVar
 from functools import cache
@@ -28,6 +28,7 @@ from raylm.cluster.ray_internals import (
 )
 from raylm.errors import ClusterError, first_line
 from raylm.utils.cores import count_cores, read_free_host_bytes
+from raylm.utils.environment import set_default_variables, set_variables
 from raylm.utils.log_level import LEVEL_VARIABLE, choose_log_level, is_verbose
 from raylm.utils.sockets import create_short_link, shorten_for_socket
 
@@ -423,21 +424,3 @@ def quiet_ray() -> None:
 
     for name in ("ray.data", "ray.train", "ray.tune"):
         logging.getLogger(name).setLevel(choose_log_level(logging.ERROR))
-
-
-def set_default_variables(values: Mapping[str, str]) -> AbstractContextManager[None]:
-    """Sets environment variables within the block, except those that are already set."""
-    return set_variables({name: value for name, value in values.items() if name not in os.environ})
-
-
-@contextmanager
-def set_variables(values: Mapping[str, str]) -> Iterator[None]:
-    """Sets environment variables within the block, and restores their previous values afterward."""
-    previous = {name: os.environ[name] for name in values if name in os.environ}
-    os.environ.update(values)
-    try:
-        yield
-    finally:
-        for name in values:
-            os.environ.pop(name, None)
-        os.environ.update(previous)

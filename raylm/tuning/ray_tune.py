@@ -17,7 +17,7 @@ from ray.tune.experiment import Trial
 from ray.tune.schedulers import TrialScheduler
 from ray.tune.search import Searcher
 
-from raylm.cluster.connection import HEAD, set_default_variables
+from raylm.cluster.connection import HEAD
 from raylm.cluster.ray_internals import watch_trial_errors
 from raylm.errors import RaylmError
 from raylm.training.job import Resources
@@ -32,6 +32,7 @@ from raylm.tuning.trainable import SweepTrial
 from raylm.tuning.trial_configs import TrialConfigs
 from raylm.tuning.trials import TuneResult
 from raylm.tuning.tune_objects import build_scheduler
+from raylm.utils.environment import set_default_variables
 from raylm.utils.log_level import choose_log_level
 
 _TUNE_ENVIRONMENT = {

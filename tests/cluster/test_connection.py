@@ -14,14 +14,7 @@ import pytest
 import ray
 from ray._private.utils import check_version_info
 
-from raylm.cluster.connection import (
-    _keep_token_private,
-    call_on_nodes,
-    check_address,
-    connect_to_ray,
-    set_default_variables,
-    set_variables,
-)
+from raylm.cluster.connection import _keep_token_private, call_on_nodes, check_address, connect_to_ray
 from raylm.cluster.discovery import make_connection_error
 from raylm.data.stages import as_stage, from_values, place_work, stream_values
 from raylm.errors import ClusterError
@@ -163,13 +156,6 @@ def test_without_a_home_the_users_token_is_kept(variable: str) -> None:
     variables = {"HOME": os.devnull, variable: "mine"}
     with mock.patch.dict(os.environ, variables, clear=True), _keep_token_private():
         assert os.environ == variables
-
-
-def test_the_users_variables_are_restored(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("RAY_TMPDIR", "long")
-    with set_variables({"RAY_TMPDIR": "short"}), set_default_variables({"RAY_TMPDIR": "default", "RAYLM_NEW": "1"}):
-        assert (os.environ["RAY_TMPDIR"], os.environ["RAYLM_NEW"]) == ("short", "1")
-    assert (os.environ["RAY_TMPDIR"], os.environ.get("RAYLM_NEW")) == ("long", None)
 
 
 UV_PROGRAM = """

@@ -20,13 +20,13 @@ from typing import TYPE_CHECKING
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from raylm.cluster.connection import set_default_variables
 from raylm.data.dataset import FileDataset
 from raylm.data.stages import as_stage, as_table_stage, from_values, place_reads, place_work, stream_values
 from raylm.data.streaming.index import PieceSource
 from raylm.data.streaming.piece_tokenizer import PieceTokenizer, PieceTokens
 from raylm.data.streaming.pieces import PieceContent, group_reads
 from raylm.data.streaming.windows import PieceSlice
+from raylm.utils.environment import set_default_variables
 
 if TYPE_CHECKING:
     from ray import ObjectRef

@@ -12,7 +12,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from raylm.cluster.connection import WORKER_ENVIRONMENT, is_on_cluster, quiet_ray, set_default_variables, uses_local_ray
+from raylm.cluster.connection import WORKER_ENVIRONMENT, is_on_cluster, quiet_ray, uses_local_ray
 from raylm.cluster.placement import describe_resources
 from raylm.cluster.ray_internals import (
     is_preempted,
@@ -52,6 +52,7 @@ from raylm.training.launch.nodes import (
     wait_for_results,
 )
 from raylm.training.launch.startup import import_model_code
+from raylm.utils.environment import set_default_variables
 from raylm.utils.formatting import format_count
 
 if TYPE_CHECKING:
