@@ -5,9 +5,10 @@ import os
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 
-from raylm.cluster.connection import call_on_nodes, is_connected
+from raylm.cluster.connection import is_connected
 from raylm.cluster.discovery import LOCAL
 from raylm.cluster.gpus import GpuStatus, list_avoided_gpus, read_visible_gpus
+from raylm.cluster.node_calls import call_on_nodes
 from raylm.cluster.nodes import find_nodes
 from raylm.cluster.placement import Node, Placement, can_grow
 from raylm.cluster.ray_internals import read_free_resources

@@ -6,7 +6,8 @@ from collections.abc import Generator, Iterator, Sequence
 from contextlib import closing, contextmanager
 from typing import TYPE_CHECKING, Any
 
-from raylm.cluster.connection import connect_to_ray, get_results
+from raylm.cluster.connection import connect_to_ray
+from raylm.cluster.node_calls import get_results
 from raylm.cluster.placement import list_nodes, plan_replica_gpus
 from raylm.config.engine import count_engine_gpus
 from raylm.config.inference import InferenceConfig

@@ -4,8 +4,9 @@ from collections.abc import Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass, replace
 
-from raylm.cluster.connection import connect_to_ray, list_other_nodes, uses_cluster
+from raylm.cluster.connection import connect_to_ray, uses_cluster
 from raylm.cluster.hardware import find_hardware
+from raylm.cluster.node_calls import list_other_nodes
 from raylm.cluster.nodes import find_nodes
 from raylm.cluster.placement import should_use_gpus
 from raylm.config.engine import check_engine_keys, make_engine_paths_absolute

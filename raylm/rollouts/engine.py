@@ -12,7 +12,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 from uuid import uuid4
 
-from raylm.cluster.connection import get_results, uses_local_ray
+from raylm.cluster.connection import uses_local_ray
+from raylm.cluster.node_calls import get_results
 from raylm.cluster.placement import GpuAddress
 from raylm.config.engine import count_engine_gpus, spans_nodes
 from raylm.config.objective import ObjectiveConfig

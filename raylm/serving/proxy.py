@@ -15,7 +15,8 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from raylm.cluster.connection import call_on_nodes, list_other_nodes, uses_local_ray
+from raylm.cluster.connection import uses_local_ray
+from raylm.cluster.node_calls import call_on_nodes, list_other_nodes
 from raylm.cluster.placement import can_grow, list_nodes
 from raylm.cluster.ray_internals import find_http_options, make_haproxy_additions
 from raylm.config.serving import ServeConfig

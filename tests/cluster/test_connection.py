@@ -11,10 +11,9 @@ from pathlib import Path
 from unittest import mock
 
 import pytest
-import ray
 from ray._private.utils import check_version_info
 
-from raylm.cluster.connection import _keep_token_private, call_on_nodes, check_address, connect_to_ray
+from raylm.cluster.connection import _keep_token_private, check_address, connect_to_ray
 from raylm.cluster.discovery import make_connection_error
 from raylm.data.stages import as_stage, from_values, place_work, stream_values
 from raylm.errors import ClusterError
@@ -98,19 +97,6 @@ def test_an_address_that_is_not_used_is_reported(
     """As after `ray.data.read_parquet`, which starts a Ray if there is none."""
     with connect_to_ray(address, num_cpus=1):
         assert ("the cluster at 10.0.0.1:6379 is not used" in caplog.text) == warns
-
-
-@pytest.mark.usefixtures("ray_cluster")
-def test_a_slow_node_is_awaited_and_a_lost_one_is_skipped(
-    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("raylm.cluster.connection._WAIT_NOTICE_S", 0.01)
-    caplog.set_level("INFO", "raylm")
-    [node] = ray.nodes()
-    lost = ray.NodeID.from_random().hex()
-    assert call_on_nodes([node["NodeID"], lost], lambda: time.sleep(0.5)) == {node["NodeID"]: None}
-    assert f"waiting for node {node['NodeManagerHostname']}" in caplog.text
-    assert f"Skipping node {lost}" in caplog.text
 
 
 @pytest.mark.usefixtures("ray_cluster")

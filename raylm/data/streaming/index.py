@@ -18,7 +18,7 @@ from pathlib import Path
 import numpy as np
 import pyarrow as pa
 
-from raylm.cluster.connection import call_on_nodes, list_other_nodes
+from raylm.cluster.node_calls import call_on_nodes, list_other_nodes
 from raylm.config.data import DataConfig
 from raylm.data.detection.resolve import SourceFile, fingerprint_rows
 from raylm.data.files.readers import ReadOptions

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 
 import psutil
 
-from raylm.cluster.connection import start_actor
+from raylm.cluster.node_calls import start_actor
 from raylm.config.rollout import RolloutConfig
 from raylm.errors import first_line
 from raylm.rollouts.agents.context import STOP_SIGNAL

@@ -7,7 +7,8 @@ from importlib import metadata
 from itertools import chain
 from pathlib import Path
 
-from raylm.cluster.connection import call_on_nodes, is_connected, list_other_nodes
+from raylm.cluster.connection import is_connected
+from raylm.cluster.node_calls import call_on_nodes, list_other_nodes
 from raylm.cluster.placement import (
     list_nodes,
 )

@@ -13,7 +13,8 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-from raylm.cluster.connection import call_on_nodes, is_on_cluster
+from raylm.cluster.connection import is_on_cluster
+from raylm.cluster.node_calls import call_on_nodes
 from raylm.cluster.placement import list_nodes
 from raylm.config.train import TrainConfig
 from raylm.config.trainer import MAX_AUTO_EVALUATIONS

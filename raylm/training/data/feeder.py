@@ -17,7 +17,8 @@ from functools import partial, reduce
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from raylm.cluster.connection import get_results, quiet_ray, require_ray, start_actor
+from raylm.cluster.connection import quiet_ray, require_ray
+from raylm.cluster.node_calls import get_results, start_actor
 from raylm.config.train import TrainConfig
 from raylm.data.batching.reader import FetchWindow
 from raylm.data.batching.split import HeldOutRows

@@ -11,7 +11,8 @@ from collections.abc import Collection, Sequence
 from contextlib import nullcontext
 from typing import TYPE_CHECKING
 
-from raylm.cluster.connection import WORKER_ENVIRONMENT, get_results, is_on_cluster
+from raylm.cluster.connection import WORKER_ENVIRONMENT, is_on_cluster
+from raylm.cluster.node_calls import get_results
 from raylm.cluster.placement import Node, Placement, list_nodes
 from raylm.config.train import TrainConfig
 from raylm.errors import ClusterError, RaylmError

@@ -12,7 +12,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
-from raylm.cluster.connection import get_results, start_actor
+from raylm.cluster.node_calls import get_results, start_actor
 from raylm.errors import RunDirError
 from raylm.runs.control import PAUSE_FILE, STOP_FILE
 from raylm.runs.metrics import EVENTS_FILE, METRICS_FILE
