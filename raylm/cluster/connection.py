@@ -1,36 +1,24 @@
 """Connects to a Ray cluster, or starts Ray locally for the duration of a call."""
 
-import importlib.metadata
 import logging
 import os
-import secrets
-import shlex
 import signal
 import socket
 import sys
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from contextvars import ContextVar
 from functools import cache
-from pathlib import Path
 from types import ModuleType, TracebackType
 from typing import NoReturn
 
 from raylm.cluster.discovery import ADDRESS_VARIABLE, LOCAL, find_cluster, make_connection_error, reach_cluster
-from raylm.cluster.gpus import list_avoided_gpus, read_visible_gpus
-from raylm.cluster.ray_internals import (
-    has_started_ray,
-    ignore_uv_run,
-    keep_sigterm_handler,
-    size_object_store,
-    stop_failed_node,
-)
-from raylm.errors import ClusterError, first_line
-from raylm.utils.cores import count_cores, read_free_host_bytes
+from raylm.cluster.local_ray import start_local_ray
+from raylm.cluster.ray_internals import has_started_ray, keep_sigterm_handler
+from raylm.utils.cores import count_cores
 from raylm.utils.environment import set_default_variables, set_variables
 from raylm.utils.log_level import LEVEL_VARIABLE, choose_log_level, is_verbose
-from raylm.utils.sockets import create_short_link, shorten_for_socket
 
 logger = logging.getLogger(__name__)
 
@@ -60,8 +48,6 @@ _FALSE_ALARMS = (
 """Harmless messages that Ray would print on stdout. The filter is set now because Ray reads it at import time."""
 # Needed with Ray 2.61. Drop a message once Ray no longer prints it in normal use.
 os.environ.setdefault("RAY_DEDUP_LOGS_SKIP_REGEX", "|".join(_FALSE_ALARMS))
-_LONGEST_SOCKET = "ray/session_2026-12-24_18-00-00_000000_4194304/sockets/plasma_store"
-"""The longest socket path that Ray creates without a dashboard, relative to RAY_TMPDIR. The last number is a PID."""
 
 _GRACE_S = 10
 """Seconds this process gets to exit on its own after its local Ray dies. serving/processes.py gives servers less."""
@@ -243,105 +229,9 @@ def uses_local_ray() -> bool:
     return os.environ.get(_OWN_RAY) == "1"
 
 
-def count_usable_gpus() -> int:
-    """Returns the number of local GPUs that PyTorch can use. Unlike Ray's count, it excludes outdated GPUs and drivers.
-
-    Skips importing a CPU-only PyTorch, which would take seconds and hold 200 MiB for as long as a server runs.
-    """
-    if importlib.metadata.version("torch").endswith("+cpu"):
-        return 0
-    import torch
-
-    from raylm.utils.device import has_usable_gpu
-
-    return torch.cuda.device_count() if has_usable_gpu() else 0
-
-
 def is_on_cluster() -> bool:
     """Returns whether this process is connected to a cluster that it didn't start itself."""
     return is_connected() and not uses_local_ray() and not has_started_ray()
-
-
-def start_local_ray(ray: ModuleType, num_cpus: int) -> None:
-    """Starts Ray locally. Tries twice, because a busy machine can exceed Ray's 30-second startup timeout.
-
-    Raises:
-        ClusterError: Both attempts fail.
-    """
-    user_folder = os.environ.get("RAY_TMPDIR") or os.environ.get("TMPDIR") or "/tmp"  # Ray's own order
-    temp_dir = shorten_for_socket(user_folder, _LONGEST_SOCKET)
-    python = make_shell_safe_python()
-    variables = {"RAY_TMPDIR": temp_dir}
-    num_gpus = count_usable_gpus()
-    if num_gpus and (avoided := list_avoided_gpus(read_visible_gpus(), os.environ)):
-        free = [str(index) for index in range(num_gpus) if index not in avoided]
-        num_gpus = len(free)
-        variables |= {"CUDA_VISIBLE_DEVICES": ",".join(free), "CUDA_DEVICE_ORDER": "PCI_BUS_ID"}
-        logger.info("skipping the busy GPUs %s (set CUDA_VISIBLE_DEVICES to choose your own)", avoided)
-    for attempt in (1, 2):
-        try:
-            with (
-                keep_sigterm_handler(),
-                ignore_uv_run(),
-                _keep_token_private(),
-                _set_executable(python),
-                set_variables(variables),
-            ):
-                ray.init(
-                    address="local",
-                    num_cpus=num_cpus,
-                    num_gpus=num_gpus,
-                    object_store_memory=size_object_store(read_free_host_bytes()),
-                    include_dashboard=False,
-                    log_to_driver=False,
-                    logging_level=choose_log_level(logging.WARNING),
-                )
-            return
-        except Exception as error:  # Ray raises a bare Exception here
-            stop_failed_node(error)
-            ray.shutdown()
-            if attempt == 2:
-                problem = f"failed to start: {first_line(error)}"
-                raise ClusterError("local Ray", problem, "Free up memory, disk or CPU.") from error
-            logger.warning("The local Ray instance did not start in time, retrying: %s", error)
-
-
-def make_shell_safe_python() -> str:
-    """Returns a path to this Python that needs no quoting, through a link to its environment if necessary.
-
-    As of 2.61, Ray passes the path to bash unquoted, so no worker starts if it contains a space. Setting
-    `py_executable` wouldn't fix Ray's own actors, or the library paths that vLLM puts in LD_PRELOAD.
-    """
-    if shlex.quote(sys.executable) == sys.executable:
-        return sys.executable
-    python = Path(sys.executable)
-    environment = python.parent.parent
-    return str(create_short_link(str(environment)) / python.relative_to(environment))
-
-
-@contextmanager
-def _set_executable(python: str) -> Iterator[None]:
-    previous = sys.executable
-    sys.executable = python
-    try:
-        yield
-    finally:
-        sys.executable = previous
-
-
-@contextmanager
-def _keep_token_private() -> Iterator[None]:
-    """Keeps other users from reading the token that `ray.init` creates. Before Ray 2.60.1, it's world-readable."""
-    folder = Path(os.path.expanduser("~/.ray"))
-    try:
-        folder.mkdir(exist_ok=True)
-        folder.chmod(0o700)
-    except OSError:  # a read-only home, where Ray can't create a token either
-        if "RAY_AUTH_TOKEN_PATH" not in os.environ and not os.access(folder / "auth_token", os.R_OK):
-            os.environ.setdefault("RAY_AUTH_TOKEN", secrets.token_hex(32))  # it stays set, because Ray caches it
-    yield
-    with suppress(OSError):
-        (folder / "auth_token").chmod(0o600)
 
 
 def quiet_ray() -> None:

@@ -2,8 +2,9 @@
 
 import os
 
-from raylm.cluster.connection import connect_to_ray, count_usable_gpus, would_start_ray
+from raylm.cluster.connection import connect_to_ray, would_start_ray
 from raylm.cluster.gpus import list_avoided_gpus, read_visible_gpus
+from raylm.cluster.local_ray import count_usable_gpus
 from raylm.cluster.placement import ACCELERATOR_LABEL, ACCELERATOR_PREFIX, Node, list_nodes
 from raylm.cluster.ray_internals import detect_gpu_type
 from raylm.utils.cores import count_cores

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from raylm.cluster.connection import count_usable_gpus
+from raylm.cluster.local_ray import count_usable_gpus
 from raylm.config.shared import ModelConfig
 from raylm.exporting.overflow import run_in_fp32
 from raylm.models.attention.state_space import RECURRENCES, _import_fla

@@ -13,7 +13,7 @@ from pathlib import Path
 import httpx
 import psutil
 
-from raylm.cluster.connection import make_shell_safe_python
+from raylm.cluster.local_ray import make_shell_safe_python
 from raylm.utils.sockets import create_short_link
 from tests.support.ports import free_port
 from tests.support.processes import is_running, long_temp_dir

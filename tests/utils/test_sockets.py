@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from raylm.cluster.connection import make_shell_safe_python
+from raylm.cluster.local_ray import make_shell_safe_python
 from raylm.engines.vllm_engine import shorten_socket_paths
 from raylm.errors import ConfigError
 from raylm.utils.sockets import create_short_link, shorten_for_socket

@@ -13,8 +13,8 @@ from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 
-from raylm.cluster.connection import count_usable_gpus
 from raylm.cluster.discovery import ADDRESS_VARIABLE, LOCAL
+from raylm.cluster.local_ray import count_usable_gpus
 from raylm.config.evaluation import EvaluateConfig
 from raylm.errors import ClusterError
 from raylm.runs.error_reports import BUG, report_error
