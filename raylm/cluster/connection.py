@@ -1,43 +1,26 @@
 """Connects to a Ray cluster, or starts Ray locally for the duration of a call."""
 
-import importlib.metadata
 import logging
 import os
-import secrets
-import shlex
 import signal
 import socket
 import sys
 import threading
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from contextvars import ContextVar
 from functools import cache
-from pathlib import Path
 from types import ModuleType, TracebackType
-from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
+from typing import NoReturn
 
 from raylm.cluster.discovery import ADDRESS_VARIABLE, LOCAL, find_cluster, make_connection_error, reach_cluster
-from raylm.cluster.gpus import list_avoided_gpus, read_visible_gpus
-from raylm.cluster.ray_internals import (
-    has_started_ray,
-    ignore_uv_run,
-    keep_sigterm_handler,
-    size_object_store,
-    stop_failed_node,
-)
-from raylm.errors import ClusterError, first_line
-from raylm.utils.cores import count_cores, read_free_host_bytes
+from raylm.cluster.local_ray import start_local_ray
+from raylm.cluster.ray_internals import has_started_ray, keep_sigterm_handler
+from raylm.utils.cores import count_cores
+from raylm.utils.environment import set_default_variables, set_variables
 from raylm.utils.log_level import LEVEL_VARIABLE, choose_log_level, is_verbose
-from raylm.utils.sockets import create_short_link, shorten_for_socket
-
-if TYPE_CHECKING:
-    from ray import ObjectRef
-    from ray.actor import ActorHandle
 
 logger = logging.getLogger(__name__)
-
-T = TypeVar("T")
 
 HEAD = "node:__internal_head__"
 """The resource that marks a Ray cluster's head node. Its amount is 1."""
@@ -54,7 +37,7 @@ LOCAL_ENVIRONMENT = {
     _USAGE: "0",
 }
 WORKER_ENVIRONMENT = {
-    "OMP_WAIT_POLICY": "PASSIVE",  # busy waiting of threads makes a shared machine many times slower
+    "OMP_WAIT_POLICY": "PASSIVE",  # spinning threads make a shared machine many times slower
     "HF_HUB_DISABLE_PROGRESS_BARS": "1",  # applies to Transformers too
 }
 """Environment variables for training processes. They must be set before PyTorch is imported."""
@@ -62,17 +45,12 @@ _FALSE_ALARMS = (
     "PYTHON worker processes have been started on node",  # several runs on a machine with few cores
     "Task ServeController.graceful_shutdown failed",  # every `serve.shutdown()`
 )
-"""Messages that Ray would print on stdout. It reads their filter when it's imported, so that can't wait."""
+"""Harmless messages that Ray would print on stdout. The filter is set now because Ray reads it at import time."""
 # Needed with Ray 2.61. Drop a message once Ray no longer prints it in normal use.
 os.environ.setdefault("RAY_DEDUP_LOGS_SKIP_REGEX", "|".join(_FALSE_ALARMS))
-_LONGEST_SOCKET = "ray/session_2026-12-24_18-00-00_000000_4194304/sockets/plasma_store"
-"""Longest path of a socket of a Ray without dashboard, relative to RAY_TMPDIR. The last number is a process id."""
 
-_WAIT_NOTICE_S = 30
-"""Seconds between log lines about a node that hasn't responded yet."""
 _GRACE_S = 10
-"""Seconds that this process has to end normally after its local Ray has died. Servers have less
-(serving/processes.py)."""
+"""Seconds this process gets to exit on its own after its local Ray dies. serving/processes.py gives servers less."""
 
 
 @contextmanager
@@ -101,7 +79,7 @@ def connect_to_ray(address: str | None, *, num_cpus: int | None = None) -> Itera
             "This process is already connected to a cluster, so the address local is ignored. Call "
             'raylm.connect("local") before you create a Dataset.'
         )
-    with _CONNECTIONS[-1] if _CONNECTIONS else nullcontext():  # without one, the user has connected
+    with _CONNECTIONS[-1] if _CONNECTIONS else nullcontext():  # empty if the user called ray.init
         yield ray
 
 
@@ -127,7 +105,7 @@ _CONNECT: ContextVar[Callable[[], object]] = ContextVar("connect", default=lambd
 
 
 class _Connection:
-    """A connection that several blocks use, such as calls in two threads. The last one that ends closes it."""
+    """A connection shared by several `with` blocks, possibly in different threads. The last block to exit closes it."""
 
     def __init__(self, context: AbstractContextManager[None]) -> None:
         self._context = context
@@ -147,7 +125,7 @@ class _Connection:
 
 
 _CONNECTIONS: list[_Connection] = []
-"""The open connections of this process. There are several only after a call of `ray.shutdown()` within a block."""
+"""This process's open connections. There's more than one only if `ray.shutdown()` was called inside a block."""
 
 
 @contextmanager
@@ -160,7 +138,7 @@ def _connect(ray: ModuleType, address: str | None, num_cpus: int) -> Iterator[No
         level = choose_log_level(logging.WARNING)
         try:
             # Without the override, Ray refuses a variable that `ray job submit` has set too.
-            with keep_sigterm_handler(), _set_variables({"RAY_OVERRIDE_JOB_RUNTIME_ENV": "1"}):
+            with keep_sigterm_handler(), set_variables({"RAY_OVERRIDE_JOB_RUNTIME_ENV": "1"}):
                 ray.init(address=remote, runtime_env=runtime_env, log_to_driver=False, logging_level=level)
         except (ConnectionError, RuntimeError, ValueError, ray.exceptions.AuthenticationError) as error:
             raise make_connection_error(remote, error) from None
@@ -174,7 +152,7 @@ def _connect(ray: ModuleType, address: str | None, num_cpus: int) -> Iterator[No
     else:
         logger.info("starting a local Ray instance")
         with set_default_variables(LOCAL_ENVIRONMENT):
-            _start_local(ray, num_cpus)
+            start_local_ray(ray, num_cpus)
     # Ray Data also reads _USAGE in this process, and would start an actor that collects usage statistics.
     variables = {_OWN_RAY: "0"} if remote else {_OWN_RAY: "1", _USAGE: "0"}  # a parent process may have a local Ray
     is_over = threading.Event()
@@ -210,7 +188,7 @@ def _terminate() -> NoReturn:
 
 
 def has_died(gcs_address: str) -> bool:
-    """Returns whether Ray's GCS has closed its port, as it does immediately on SIGTERM. Its process may still exist."""
+    """Returns whether Ray's GCS has closed its port. After SIGTERM, that happens before its process exits."""
     host, _, port = gcs_address.rpartition(":")
     try:
         socket.create_connection((host.strip("[]"), int(port)), timeout=5).close()
@@ -225,79 +203,13 @@ def check_address(address: str | None) -> None:
         reach_cluster(cluster)
 
 
-def call_on_nodes(nodes: Iterable[str], function: Callable[..., T], *arguments: Any) -> dict[str, T]:
-    """Calls a function on each of the nodes with the given ids.
-
-    Waits as long as a node is alive, because installing a runtime_env can take minutes.
-
-    Returns:
-        The results by node id, except for lost nodes.
-
-    Raises:
-        ClusterError: A node fails to install the runtime_env.
-    """
-    import ray
-    from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
-
-    remote = ray.remote(num_cpus=0, max_retries=0)(function)
-    calls = {
-        node: remote.options(scheduling_strategy=NodeAffinitySchedulingStrategy(node, soft=False)).remote(*arguments)
-        for node in nodes
-    }
-    names = {node["NodeID"]: f"{node['NodeManagerHostname']} ({node['NodeManagerAddress']})" for node in ray.nodes()}
-    results = {}
-    for node, call in calls.items():
-        where = f"node {names.get(node, node)}"
-        while not ray.wait([call], timeout=_WAIT_NOTICE_S)[0]:
-            logger.info("waiting for %s, which may still be installing the runtime_env", where)
-        try:
-            results[node] = ray.get(call)
-        except (ray.exceptions.NodeDiedError, ray.exceptions.TaskUnschedulableError):
-            logger.warning("Skipping %s, which has left the cluster.", where)
-        except ray.exceptions.RuntimeEnvSetupError as error:
-            remedy = "See runtime_env_setup-*.log in Ray's logs on that node."
-            raise ClusterError(where, "could not install the runtime_env.", remedy) from error
-    return results
-
-
-def start_actor(node: str, kind: type, *arguments: Any, **options: object) -> "ActorHandle":
-    """Starts an actor on the given node. It reserves no CPU and exits with this process.
-
-    Args:
-        options: Ray actor options, such as `max_restarts`.
-    """
-    import ray
-    from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
-
-    on_node = NodeAffinitySchedulingStrategy(node, soft=False)
-    return ray.remote(num_cpus=0)(kind).options(scheduling_strategy=on_node, **options).remote(*arguments)
-
-
-def get_results(references: "Iterable[ObjectRef]") -> list[Any]:
-    """Returns the results of Ray tasks. Raises their own errors, without Ray's wrapper."""
-    import ray
-
-    try:
-        return list(ray.get(list(references)))
-    except ray.exceptions.RayTaskError as error:
-        raise (error.cause if isinstance(error.cause, Exception) else error) from None
-
-
-def list_other_nodes() -> list[dict[str, Any]]:
-    """Returns Ray's description of every node except this one."""
-    import ray
-
-    here = ray.get_runtime_context().get_node_id()
-    return [node for node in ray.nodes() if node["Alive"] and node["NodeID"] != here]
-
-
 def is_connected() -> bool:
     """Returns whether this process is connected to Ray, without importing it."""
     ray = sys.modules.get("ray")
     return bool(ray and ray.is_initialized())
 
 
-def is_local(address: str | None) -> bool:
+def would_start_ray(address: str | None) -> bool:
     """Returns whether `connect_to_ray` would start a local Ray."""
     return not (is_connected() or find_cluster(address))
 
@@ -309,7 +221,7 @@ def uses_cluster(address: str | None) -> bool:
 
 def describe_connecting(address: str | None) -> str:
     """Returns the progress text shown while `connect_to_ray` runs."""
-    return "starting Ray" if is_local(address) else "connecting to Ray"
+    return "starting Ray" if would_start_ray(address) else "connecting to Ray"
 
 
 def uses_local_ray() -> bool:
@@ -317,105 +229,9 @@ def uses_local_ray() -> bool:
     return os.environ.get(_OWN_RAY) == "1"
 
 
-def count_usable_gpus() -> int:
-    """Returns the number of local GPUs that PyTorch can use. Ray would also count old GPUs and old drivers.
-
-    Imports PyTorch only if its build supports GPUs. The import takes seconds, and 200 MiB while a server runs.
-    """
-    if importlib.metadata.version("torch").endswith("+cpu"):
-        return 0
-    import torch
-
-    from raylm.utils.device import has_usable_gpu
-
-    return torch.cuda.device_count() if has_usable_gpu() else 0
-
-
 def is_on_cluster() -> bool:
     """Returns whether this process is connected to a cluster that it didn't start itself."""
     return is_connected() and not uses_local_ray() and not has_started_ray()
-
-
-def _start_local(ray: ModuleType, num_cpus: int) -> None:
-    """Starts Ray locally. Tries twice, because a busy machine can exceed Ray's 30-second startup timeout.
-
-    Raises:
-        ClusterError: Both attempts fail.
-    """
-    user_folder = os.environ.get("RAY_TMPDIR") or os.environ.get("TMPDIR") or "/tmp"  # Ray's own order
-    temp_dir = shorten_for_socket(user_folder, _LONGEST_SOCKET)
-    python = make_shell_safe_python()
-    variables = {"RAY_TMPDIR": temp_dir}
-    num_gpus = count_usable_gpus()
-    if num_gpus and (avoided := list_avoided_gpus(read_visible_gpus(), os.environ)):
-        free = [str(index) for index in range(num_gpus) if index not in avoided]
-        num_gpus = len(free)
-        variables |= {"CUDA_VISIBLE_DEVICES": ",".join(free), "CUDA_DEVICE_ORDER": "PCI_BUS_ID"}
-        logger.info("skipping the busy GPUs %s (set CUDA_VISIBLE_DEVICES to choose your own)", avoided)
-    for attempt in (1, 2):
-        try:
-            with (
-                keep_sigterm_handler(),
-                ignore_uv_run(),
-                _keep_token_private(),
-                _set_executable(python),
-                _set_variables(variables),
-            ):
-                ray.init(
-                    address="local",
-                    num_cpus=num_cpus,
-                    num_gpus=num_gpus,
-                    object_store_memory=size_object_store(read_free_host_bytes()),
-                    include_dashboard=False,
-                    log_to_driver=False,
-                    logging_level=choose_log_level(logging.WARNING),
-                )
-            return
-        except Exception as error:  # Ray raises a bare Exception here
-            stop_failed_node(error)
-            ray.shutdown()
-            if attempt == 2:
-                problem = f"failed to start: {first_line(error)}"
-                raise ClusterError("local Ray", problem, "Free up memory, disk or CPU.") from error
-            logger.warning("The local Ray instance did not start in time, retrying: %s", error)
-
-
-def make_shell_safe_python() -> str:
-    """Returns a path to this Python that needs no quoting, through a link to its environment if necessary.
-
-    As of 2.61, Ray passes the path to bash unquoted, so no worker starts if it has a space. Setting `py_executable`
-    would miss Ray's own actors, and the libraries that vLLM puts in LD_PRELOAD, which has no quoting.
-    """
-    if shlex.quote(sys.executable) == sys.executable:
-        return sys.executable
-    python = Path(sys.executable)
-    environment = python.parent.parent
-    return str(create_short_link(str(environment)) / python.relative_to(environment))
-
-
-@contextmanager
-def _set_executable(python: str) -> Iterator[None]:
-    previous = sys.executable
-    sys.executable = python
-    try:
-        yield
-    finally:
-        sys.executable = previous
-
-
-@contextmanager
-def _keep_token_private() -> Iterator[None]:
-    """Keeps other users from reading the token that `ray.init` creates. Before Ray 2.60.1, it's world-readable."""
-    folder = Path(os.path.expanduser("~/.ray"))
-    try:
-        folder.mkdir(exist_ok=True)
-        folder.chmod(0o700)
-    except OSError:  # a read-only home, where Ray can't create a token either
-        if "RAY_AUTH_TOKEN_PATH" not in os.environ and not os.access(folder / "auth_token", os.R_OK):
-            os.environ.setdefault("RAY_AUTH_TOKEN", secrets.token_hex(32))  # it stays set, because Ray caches it
-    yield
-    with suppress(OSError):
-        (folder / "auth_token").chmod(0o600)
 
 
 def quiet_ray() -> None:
@@ -424,20 +240,3 @@ def quiet_ray() -> None:
 
     for name in ("ray.data", "ray.train", "ray.tune"):
         logging.getLogger(name).setLevel(choose_log_level(logging.ERROR))
-
-
-def set_default_variables(values: Mapping[str, str]) -> AbstractContextManager[None]:
-    """Sets environment variables within the block, except those that are already set."""
-    return _set_variables({name: value for name, value in values.items() if name not in os.environ})
-
-
-@contextmanager
-def _set_variables(values: Mapping[str, str]) -> Iterator[None]:
-    previous = {name: os.environ[name] for name in values if name in os.environ}
-    os.environ.update(values)
-    try:
-        yield
-    finally:
-        for name in values:
-            os.environ.pop(name, None)
-        os.environ.update(previous)

@@ -57,9 +57,8 @@ class Heartbeat(Callback):
         self._last_heartbeat_s = time.monotonic()
         run.job.run_dir.ranks.mkdir(parents=True, exist_ok=True)
         group = run.strategy.broadcast(read_newest_group(run.job.run_dir.ranks) + 1)
-        write_atomically(
-            run.job.run_dir.ranks / GROUP_FILE, str(group)
-        )  # by all ranks, because nodes may share no folder
+        # Every rank writes it, because nodes may share no folder.
+        write_atomically(run.job.run_dir.ranks / GROUP_FILE, str(group))
         run.job.run_dir.stuck.unlink(missing_ok=True)  # or an old hang would be blamed for this group's failure
         self._group = group
         self._write_status(run)
