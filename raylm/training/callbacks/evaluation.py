@@ -17,19 +17,22 @@ from raylm.training.callbacks.interval import Interval
 from raylm.utils.device import autocast
 
 _MAX_EXPONENT = 700
-"""Limit of the loss for the perplexity: `math.exp` overflows a little above it."""
+"""The largest loss that gets a finite perplexity. `math.exp` overflows a little above it."""
 
 
 class Evaluation(Callback):
-    """Logs `eval/loss` at intervals, after the last step, and before the first one with `eval_on_start`."""
+    """Logs `eval/loss` at intervals, after the last step, and before the first one with `eval_on_start`.
+
+    Args:
+        measures: Functions that return metrics for the current weights, such as `eval/loss`. All ranks call them.
+    """
 
     def __init__(self, *measures: Callable[[Run], dict[str, float]]) -> None:
-        """Takes functions that return metrics for the current weights, such as `eval/loss`. All ranks call them."""
         self._measures = measures
         self._is_delayed = False
 
     def start(self, run: Run) -> None:
-        """Evaluates the base model if `eval_on_start` is set. Retries the final evaluation if nothing else failed."""
+        """Evaluates the base model if `eval_on_start` is set. Also runs a finished run's missing last evaluation."""
         self._interval = _choose_interval(run)
         if _evaluates_on_start(run) and run.step == 0:
             self._evaluate(run)
@@ -80,13 +83,16 @@ def _evaluates_on_start(run: Run) -> bool:
 
 
 def _is_due_at_time_limit(run: Run) -> bool:
-    """The exported model needs a score. But a run that may resume mustn't lose patience to an extra evaluation."""
+    """Returns whether to evaluate at the time limit, so that the exported model has a score.
+
+    Skipped if the extra evaluation would count toward early stopping once the run resumes.
+    """
     needs_score = run.job.is_trial or not run.config.training.early_stopping_patience
     return bool(needs_score and run.job.deadline and run.strategy.broadcast(run.requested_stop == TIME_LIMIT))
 
 
 def _has_evaluated(run: Run) -> bool:
-    lines = [line for line in read_metrics(run.job.run.path) if line["step"] == run.step]
+    lines = [line for line in read_metrics(run.job.run_dir.path) if line["step"] == run.step]
     return any(name.startswith("eval/") for line in lines for name in line)
 
 
@@ -96,8 +102,7 @@ def evaluate(run: Run, batches: Iterable[PackedBatch], names: tuple[str, ...] = 
     All ranks must call it, with the same number of batches.
 
     Args:
-        names: Names of the datasets, if each should also have its own loss. `PackedBatch.eval_set` is the index of its
-            dataset.
+        names: The datasets' names, to also report a loss for each. `PackedBatch.eval_set` indexes them.
     """
     strategy = run.strategy
     objective = run.strategy.module.objective

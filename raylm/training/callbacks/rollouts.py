@@ -1,7 +1,7 @@
 """Connects the training loop to the vLLM engines (raylm/rollouts/).
 
 RolloutEvaluation starts the engines, publishes weights for them, and measures the rewards on `data.eval`.
-Rollouts is online RL: the micro-batches of each step are rollouts of the model itself.
+Rollouts extends it for online RL, where each step trains on the model's own rollouts.
 """
 
 import logging
@@ -38,7 +38,7 @@ _POLL_S = 1.0
 _NUM_SAMPLES = 10
 _NUM_JUDGED_STEPS = 3
 _MAX_LOGP_DIFFERENCE = 0.2
-"""Difference between trainer and engine in nats per token above which a warning is logged. bf16 alone gives 0.04."""
+"""Warn if the trainer and the engine differ by more than this many nats per token. bf16 alone gives 0.04."""
 
 
 T = TypeVar("T")
@@ -49,15 +49,13 @@ class RolloutEvaluation(Callback):
 
     Rank 0 talks to the engines in threads. The other ranks wait in short collectives, because a long one would exceed
     the timeout of the process group.
+
+    Args:
+        start: Starts the engines. None except on rank 0.
+        num_ahead: How many generation batches are prepared in advance.
     """
 
     def __init__(self, start: "Callable[[], RolloutCollector] | None", num_ahead: int = 0) -> None:
-        """Starts nothing yet.
-
-        Args:
-            start: Starts the engines. None except on rank 0.
-            num_ahead: Number of generation batches that are generated in advance.
-        """
         self._start_engines = start
         self._engines: RolloutCollector | None = None
         self._threads = ThreadPoolExecutor(1 + num_ahead, "rollouts")
@@ -75,7 +73,7 @@ class RolloutEvaluation(Callback):
         folder = None
         if run.strategy.rank == 0:
             num_bytes = run.strategy.module.num_trainable * dtype.itemsize
-            parent = choose_weights_folder(run.job.run.rollouts, num_bytes * (self._num_kept + 1))
+            parent = choose_weights_folder(run.job.run_dir.rollouts, num_bytes * (self._num_kept + 1))
             folder = self._folders.enter_context(work_folder(parent))
         folder = run.strategy.broadcast(folder)
         assert folder is not None
@@ -110,7 +108,7 @@ class RolloutEvaluation(Callback):
         self._folders.close()
 
     def _publish_weights(self, run: Run) -> PolicyWeights:
-        """Writes the trainable weights for the engines, unless it has done so in this step. All ranks must call it."""
+        """Writes the trainable weights for the engines, unless they're already current. All ranks must call it."""
         if self._weights is None or self._weights.step != run.step:
             state = run.strategy.collect_ranges()
             ranges = {name: state[name] for name in state if name.startswith("model/")}
@@ -148,7 +146,7 @@ class RolloutEvaluation(Callback):
                 result = pending.result()
             except UnscoredError as error:
                 result = error
-            except DataError as error:  # of a later window of prompts
+            except DataError as error:  # raised by a later window of prompts
                 result = LateDataError(*error.args)
         result = run.strategy.broadcast(result)
         if isinstance(result, UnscoredError | LateDataError):  # on all ranks, so that they can write a checkpoint
@@ -158,10 +156,13 @@ class RolloutEvaluation(Callback):
 
 
 class Rollouts(RolloutEvaluation):
-    """Provides the micro-batches of online RL."""
+    """Provides the micro-batches of online RL.
+
+    Args:
+        start: Starts the engines. None except on rank 0.
+    """
 
     def __init__(self, config: RolloutConfig, start: "Callable[[], RolloutCollector] | None") -> None:
-        """Takes a function that starts the engines on rank 0. The other ranks pass None."""
         super().__init__(start, config.max_staleness)
         self._config = config
         self._generation_index = -1
@@ -177,10 +178,10 @@ class Rollouts(RolloutEvaluation):
         """
         super().start(run)
         if run.strategy.rank == 0:
-            set_rollouts_aside(run.job.run.rollouts, run.step)
+            set_rollouts_aside(run.job.run_dir.rollouts, run.step)
 
     def before_step(self, run: Run) -> None:
-        """Waits for the generation batch of the step, starts later ones, and sets `run.micro_batches`."""
+        """Waits for this step's rollouts, starts generating for later steps, and sets `run.micro_batches`."""
         steps_per_generation = self._config.steps_per_generation
         index = run.step // steps_per_generation
         if index != self._generation_index:
@@ -193,7 +194,7 @@ class Rollouts(RolloutEvaluation):
             self._generation_index = index
         rows = self._select_rows(run.step)
         if run.strategy.rank == 0:
-            save_rollouts(run.job.run.rollouts, run.step, rows)
+            save_rollouts(run.job.run_dir.rollouts, run.step, rows)
         run.micro_batches = build_step_batches(
             rows, run.step, run.config, get_packing_options(run), rank=run.strategy.rank
         )
@@ -240,6 +241,6 @@ class Rollouts(RolloutEvaluation):
                 logger.warning("up to step %d: %s", run.step, advice)
 
     def _start_generation(self, run: Run, index: int) -> Future[pa.Table]:
-        """Starts to generate a generation batch. All ranks must call it, because all publish weights."""
+        """Starts generating a batch of rollouts. All ranks must call it, because they all publish weights."""
         weights = self._publish_weights(run)
         return self._submit(lambda collector: collector.collect(index, weights))

@@ -17,7 +17,8 @@ from functools import partial, reduce
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from raylm.cluster.connection import get_results, quiet_ray, require_ray, start_actor
+from raylm.cluster.connection import quiet_ray, require_ray
+from raylm.cluster.node_calls import get_results, start_actor
 from raylm.config.train import TrainConfig
 from raylm.data.batching.reader import FetchWindow
 from raylm.data.batching.split import HeldOutRows
@@ -44,19 +45,19 @@ logger = logging.getLogger(__name__)
 _NUM_KEPT = 3
 """Number of windows that the feeder keeps: the current one, the next one, and one for ranks that are behind."""
 _MAX_CALLS = 256
-"""Number of workers that can wait for a window at once. Others wait in the queue of the actor."""
+"""Number of window requests that the feeder handles at once. Any more wait in the actor's queue."""
 _MAX_RETRIES = 3
 _SAMPLING_TOLERANCE = 3
-"""In standard deviations, so that a dataset just within `data.max_bad_ratio` isn't stopped midway by chance."""
+"""Standard deviations of slack for `data.max_bad_ratio`, so that chance doesn't stop a run that's just within it."""
 _SKIP_ROW = "Set data.on_bad_row=quarantine to skip it. A changed file needs a new run."
 
 
 @contextmanager
 def feed_workers(job: WorkerJob, data: PreparedData) -> Iterator[WorkerData]:
-    """Yields the workers' data. If it has more than one window, a feeder streams the others until the block ends."""
+    """Yields the workers' data. A feeder streams any windows after the first until the block ends."""
     with ExitStack() as stack:
         if not data.is_fully_read:  # even after an error, whose message may point to the rejected rows
-            stack.callback(lambda: data.write_summary(job.run, collect_reports(job.run, data.report)))
+            stack.callback(lambda: data.write_summary(job.run_dir, collect_reports(job.run_dir, data.report)))
         fetch_window = stack.enter_context(run_feeder(job, data)) if data.needs_feeder else None
         yield WorkerData(data.table, data.order, fetch_window, data.evaluation, data.prompts)
 
@@ -71,7 +72,7 @@ class FeederJob:
     """
 
     config: TrainConfig
-    run: RunDir
+    run_dir: RunDir
     dataset: WindowedDataset
     held_out: HeldOutRows | None
     first_report: DataReport | None
@@ -90,18 +91,18 @@ class WindowChecker:
     def __init__(self, job: FeederJob) -> None:
         self._job = job
         self._reader = open_reader(job.config, job.dataset, is_background=True)
-        self._reports = _read_reports(job.run.windows)
+        self._reports = _read_reports(job.run_dir.windows)
         self._reported_parts = set(job.first_report.omitted if job.first_report else ())
         first_sources = job.first_report.sources if job.first_report else ()
         self._reported_drops = {source.path for source in first_sources if source.drops_many_tokens}
-        job.run.windows.mkdir(exist_ok=True)
+        job.run_dir.windows.mkdir(exist_ok=True)
 
     def prepare(self, number: int) -> TokenTable:
         """Returns a window. Raises DataError if a file or an image has changed, and for rows that stop the run."""
         job = self._job
         table, report = select_training_rows(job.config, *self._reader.read(number), job.held_out)
         origin = f"window {number + 1:,} of {len(job.dataset.windows):,} {self._reader.origin}"
-        EventsWriter(job.run.path).write_message(info=format_labeled([("tokens", origin)]))  # the driver prints it
+        EventsWriter(job.run_dir.path).write_message(info=format_labeled([("tokens", origin)]))  # the driver prints it
         if job.first_report:
             self._warn(number, report)
             self._save_report(number, report)
@@ -114,7 +115,7 @@ class WindowChecker:
         return table
 
     def _warn(self, number: int, report: DataReport) -> None:
-        """Logs what no earlier window has shown."""
+        """Warns about a window's problems, without repeating earlier warnings."""
         omitted = {part: count for part, count in report.omitted.items() if part not in self._reported_parts}
         self._reported_parts.update(omitted)
         replace(report, omitted=omitted).warn_about_omitted(f"data.train, window {number + 1}")
@@ -133,7 +134,7 @@ class WindowChecker:
             )
 
     def _save_report(self, number: int, report: DataReport) -> None:
-        folder = self._job.run.windows
+        folder = self._job.run_dir.windows
         rejected = folder / f"{number:06d}-{REJECTED_FILE}"
         rejected.unlink(missing_ok=True)
         report.write_rejected(rejected)
@@ -141,20 +142,22 @@ class WindowChecker:
         self._reports[number] = DataReport.from_summary(report.summarize())  # without the rejected rows
 
     def _check_unchanged(self, number: int, digest: str) -> None:
-        """Raises DataError if a window had other tokens when the run first used or counted it. Its text is the same,
-        but its images may not be."""
-        file = self._job.run.windows / f"{number:06d}.sha256"
+        """Raises DataError if a window's tokens have changed since the run first used or counted it.
+
+        The text is known to be the same, but an image may have changed.
+        """
+        file = self._job.run_dir.windows / f"{number:06d}.sha256"
         earlier = [*self._job.digests[number : number + 1], *([file.read_text()] if file.is_file() else [])]
         if any(other != digest for other in earlier):
             problem = "produced different tokens this time, possibly because an image has changed or cannot be read."
-            records = f"{file} and {self._job.run.path / COUNTS_FILE}" if self._job.digests else file
+            records = f"{file} and {self._job.run_dir.path / COUNTS_FILE}" if self._job.digests else file
             remedy = f"Restore the files. To accept them, delete {records}; the run may then repeat or skip rows."
             raise DataError(f"data.train, window {number + 1}", problem, remedy)
         if not file.is_file():
             write_atomically(file, digest)
 
     def _check_total(self, total: DataReport, number: int) -> None:
-        """Checks the counts up to a window.
+        """Checks the combined counts of all windows up to `number`.
 
         Warns once if a dataset drops many tokens.
 
@@ -162,7 +165,7 @@ class WindowChecker:
             DataError: A dataset has too many rejected rows.
         """
         job = self._job
-        remedy = f"See {job.run.path / REJECTED_FILE}. To skip these rows, raise data.max_bad_ratio."
+        remedy = f"See {job.run_dir.path / REJECTED_FILE}. To skip these rows, raise data.max_bad_ratio."
         is_partial = number + 1 < len(job.dataset.windows)
         tolerance = _SAMPLING_TOLERANCE if is_partial and job.config.data.shuffle else 0
         total.check_bad_ratio(
@@ -177,7 +180,7 @@ class WindowChecker:
 class Feeder:
     """An actor that prepares one window at a time while staying responsive to all workers.
 
-    It gets its job with each call, because Ray may lose large arguments of a constructor before a restart.
+    Each call passes the job, because Ray may have lost large constructor arguments by the time it restarts an actor.
     """
 
     def __init__(self) -> None:
@@ -209,7 +212,7 @@ class Feeder:
 
         if self._checker is None:
             job = ray.get(job_reference)
-            log_actor_to_events(job.run.path, "feeder")
+            log_actor_to_events(job.run_dir.path, "feeder")
             self._checker = WindowChecker(job)
         return ray.put(self._checker.prepare(number))
 
@@ -223,7 +226,7 @@ def run_feeder(job: WorkerJob, data: PreparedData) -> Iterator[FetchWindow]:
     import ray
 
     require_ray()
-    references = [ray.put(FeederJob.from_data(job.config, job.run, data))]
+    references = [ray.put(FeederJob.from_data(job.config, job.run_dir, data))]
     node = ray.get_runtime_context().get_node_id()
     feeder = start_actor(node, Feeder, max_concurrency=_MAX_CALLS, max_restarts=-1, max_task_retries=_MAX_RETRIES)
     try:
@@ -234,7 +237,7 @@ def run_feeder(job: WorkerJob, data: PreparedData) -> Iterator[FetchWindow]:
 
 
 def _fetch_window(feeder: "ActorHandle", job: "list[ObjectRef[FeederJob]]", number: int) -> TokenTable:
-    """Returns a window from the feeder. Raises DataError, and errors of Ray if the feeder is lost repeatedly."""
+    """Returns a window from the feeder. Raises DataError, or a Ray error if the feeder is lost repeatedly."""
     import ray
 
     def fetch() -> TokenTable:
@@ -262,6 +265,6 @@ def collect_reports(run: RunDir, first_report: DataReport) -> DataReport:
 
 
 def _read_reports(folder: Path) -> dict[int, DataReport]:
-    """Returns the stored counts of windows by their number."""
+    """Returns the stored reports by window number."""
     paths = sorted(folder.glob("[0-9]*.json"))
     return {int(path.stem): DataReport.from_summary(json.loads(path.read_text())) for path in paths}

@@ -12,7 +12,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from raylm.cluster.connection import WORKER_ENVIRONMENT, is_on_cluster, quiet_ray, set_default_variables, uses_local_ray
+from raylm.cluster.connection import WORKER_ENVIRONMENT, is_on_cluster, quiet_ray, uses_local_ray
 from raylm.cluster.placement import describe_resources
 from raylm.cluster.ray_internals import (
     is_preempted,
@@ -52,6 +52,7 @@ from raylm.training.launch.nodes import (
     wait_for_results,
 )
 from raylm.training.launch.startup import import_model_code
+from raylm.utils.environment import set_default_variables
 from raylm.utils.formatting import format_count
 
 if TYPE_CHECKING:
@@ -62,9 +63,9 @@ if TYPE_CHECKING:
     from raylm.training.worker.data import WorkerData
 
 _SHORT_WAIT_S = 10.0
-"""Wait for resources after which the run reports it."""
+"""How long a run waits for resources before it says so."""
 _CONTROLLER_ENVIRONMENT = {"RAY_TRAIN_HEALTH_CHECK_INTERVAL_S": "0.5"}
-"""Ray Train needs one poll of the workers for the last report, and another one for their end. Its default is 2 s."""
+"""Polls faster than Ray Train's default of 2 s, because ending a run takes two polls: the last report and the exit."""
 
 
 def train_func(train_loop_config: dict[str, Any]) -> WorkerResult:
@@ -82,11 +83,11 @@ def train_func(train_loop_config: dict[str, Any]) -> WorkerResult:
     node_id = ray.get_runtime_context().get_node_id()
     group = ray.util.get_current_placement_group() if rank == 0 and uses_local_ray() else None
     if group:
-        job.run.placement_group.write_text(group.id.hex())  # for `free_placement_group`
+        job.run_dir.placement_group.write_text(group.id.hex())  # for `free_placement_group`
     with (
         explain_worker_errors(job, rank=rank),
         _share_files(job, train_loop_config["driver"]) as store_history,
-        log_to_events(job.run.path, rank=rank, is_driver=False),
+        log_to_events(job.run_dir.path, rank=rank, is_driver=False),
     ):
         import_model_code(job.config, owns_process=True)
         from raylm.training.worker.first_collective import run_first_collective
@@ -119,7 +120,7 @@ def configure_trainer(job: WorkerJob, data: "WorkerData") -> dict[str, Any]:
 
     cluster = job.config.cluster
     placement = cluster.placement
-    driver = start_receiver(job.run) if job.run.uri else None
+    driver = start_receiver(job.run_dir) if job.run_dir.uri else None
     return {
         "train_loop_config": {"job": job, "data": ray.put(data), "driver": driver},
         "scaling_config": train.ScalingConfig(
@@ -133,8 +134,8 @@ def configure_trainer(job: WorkerJob, data: "WorkerData") -> dict[str, Any]:
         ),
         "torch_config": _configure_process_group(job.config, job.resources),
         "run_config": train.RunConfig(
-            name=_name_attempt(job.run),
-            storage_path=str(job.run.ray),
+            name=_name_attempt(job.run_dir),
+            storage_path=str(job.run_dir.ray),
             worker_runtime_env={"env_vars": WORKER_ENVIRONMENT},
             failure_config=train.FailureConfig(max_failures=cluster.max_failures),
             callbacks=[_stop_on_non_retryable_errors(job), make_controller_callback(_StartTimeout(job).update)],
@@ -154,7 +155,7 @@ def supervise(trainer: "TorchTrainer", job: WorkerJob) -> Iterator[None]:
         skip_placement_group_cleaner(trainer)  # `free_placement_group` replaces it
     if job.config.cluster.is_elastic:
         limit_elastic_workers(trainer, partial(limit_workers, job.config.cluster.placement, job.resources))
-    with record_failure(job.run), set_default_variables(_CONTROLLER_ENVIRONMENT):
+    with record_failure(job.run_dir), set_default_variables(_CONTROLLER_ENVIRONMENT):
         try:
             yield
         except (TrainingFailedError, RayError) as error:
@@ -171,8 +172,8 @@ def collect_result(job: WorkerJob, fitted: "Result") -> WorkerResult:
     result: WorkerResult | None = fitted.return_value
     if result is None:
         problem = "Ray Train stopped the workers before they finished."
-        raise TrainingError(str(job.run.store), problem, "Continue with training.resume=auto.")
-    wait_for_results(job.run, partial(retry, _find_missing_result, job, result))
+        raise TrainingError(str(job.run_dir.store), problem, "Continue with training.resume=auto.")
+    wait_for_results(job.run_dir, partial(retry, _find_missing_result, job, result))
     return result
 
 
@@ -183,13 +184,13 @@ def _name_attempt(run: RunDir) -> str:
 
 
 def _find_missing_result(job: WorkerJob, result: WorkerResult) -> str | None:
-    """Returns the first result that this machine does not see, or None."""
-    newest = find_newest_checkpoint(job.run.checkpoints) or job.start_from
+    """Describes the first of the workers' outputs that this machine can't see yet, or returns None."""
+    newest = find_newest_checkpoint(job.run_dir.checkpoints) or job.start_from
     if newest is None or read_meta(newest).step < result.steps:
         return f"the checkpoint for step {result.steps}"
     first_step = job.attempts[-1].first_step if job.attempts else 0
     has_new_steps = result.steps > first_step
-    if has_new_steps and not result.stopped and read_latest_metrics(job.run.path).get("step", 0) < result.steps:
+    if has_new_steps and not result.stopped and read_latest_metrics(job.run_dir.path).get("step", 0) < result.steps:
         return f"the last line of {METRICS_FILE}"
     return None
 
@@ -200,13 +201,13 @@ def _stop_on_non_retryable_errors(job: WorkerJob) -> "UserCallback":
 
     class StopOnNonRetryableErrors(UserCallback):
         def after_exception(self, run_context: object, worker_exceptions: dict[int, Exception]) -> None:
-            """Ray Train does not restart workers after an error that a callback raises (ControllerError)."""
+            """Raises fatal errors. Ray Train doesn't restart workers after a callback raises (ControllerError)."""
             errors = [explain_error(error, job, where=f"rank {rank}") for rank, error in worker_exceptions.items()]
-            error = find_non_retryable_error(errors) or find_first_step_crash(worker_exceptions, job.run)
+            error = find_non_retryable_error(errors) or find_first_step_crash(worker_exceptions, job.run_dir)
             if error is not None:
                 raise error
-            warning = f"The workers were lost and are restarting: {describe_lost_workers(errors, job.run)}"
-            EventsWriter(job.run.path).write(Phase.RESTARTING_WORKERS, warning=warning)
+            warning = f"The workers were lost and are restarting: {describe_lost_workers(errors, job.run_dir)}"
+            EventsWriter(job.run_dir.path).write(Phase.RESTARTING_WORKERS, warning=warning)
 
     return StopOnNonRetryableErrors()
 
@@ -224,7 +225,7 @@ class _StartTimeout:
         if cluster.placement.selects_nodes:
             self._needed += f" on nodes with {cluster.placement.describe()}"
         self._timeout_s = cluster.start_timeout_s
-        self._run_dir = job.run.path
+        self._run_dir = job.run_dir.path
         self._is_reported = False
         self.waiting_since: float | None = None
 
@@ -262,7 +263,7 @@ def _configure_process_group(config: TrainConfig, resources: Resources) -> "Torc
 
     class CheckingBackend(torch_backend):
         def on_start(self, worker_group: Any, backend_config: TorchConfig) -> None:
-            """`train_func` would be too late, since it runs after the process group is created."""
+            """Runs the checks before the process group is created. In `train_func`, they'd be too late."""
             if resources.use_gpu:
                 worker_group.execute(_check_worker_gpu)
             worker_group.execute(choose_interface)
@@ -299,8 +300,8 @@ def free_placement_group(run: RunDir) -> None:
 def _select_backend(config: TrainConfig, resources: Resources) -> str:
     """Returns the backend of the process group.
 
-    GPU workers also need gloo for the norm of offloaded gradients, and to wait for rollouts: a rank that waits in NCCL
-    keeps its GPU busy, which slows down an engine that shares it.
+    GPU workers also need gloo to compute the norm of offloaded gradients, and to wait for rollouts. A rank that waits
+    in NCCL keeps its GPU busy, which slows down an engine on the same GPU.
     """
     if not resources.use_gpu:
         return "gloo"
@@ -309,8 +310,8 @@ def _select_backend(config: TrainConfig, resources: Resources) -> str:
 
 
 def _share_files(job: WorkerJob, driver: "ActorHandle | None") -> AbstractContextManager[Callable[[], None]]:
-    """Checks that this node sees the run directory. For a run in object storage, it sends its own files to the driver
-    instead.
+    """Checks that this node sees the run directory. If it doesn't and the run is in object storage, the node sends its
+    files to the driver instead.
 
     Yields:
         `store_history` for `train_worker`.
@@ -320,21 +321,21 @@ def _share_files(job: WorkerJob, driver: "ActorHandle | None") -> AbstractContex
     """
     import ray.train
 
-    if job.run.attempt_marker.is_file():
-        return contextlib.nullcontext(partial(upload_history, job.run))
+    if job.run_dir.attempt_marker.is_file():
+        return contextlib.nullcontext(partial(upload_history, job.run_dir))
     if driver is None:
-        raise make_unshared_error(job.run, [socket.gethostname()])
-    create_working_copy(job.run)
+        raise make_unshared_error(job.run_dir, [socket.gethostname()])
+    create_working_copy(job.run_dir)
     if ray.train.get_context().get_local_rank() > 0:
         return contextlib.nullcontext(lambda: None)
-    return send_small_files(job.run, driver)
+    return send_small_files(job.run_dir, driver)
 
 
 def _agree_on_start(job: WorkerJob, *, rank: int) -> AnyPath | None:
     """Returns the checkpoint to start from. Rank 0 chooses, because cached listings can differ between nodes."""
     from ray.train.collective import broadcast_from_rank_zero
 
-    newest = retry(find_newest_checkpoint, job.run.checkpoints) if rank == 0 else None
+    newest = retry(find_newest_checkpoint, job.run_dir.checkpoints) if rank == 0 else None
     return broadcast_from_rank_zero(newest) or job.start_from
 
 
@@ -350,7 +351,7 @@ def _find_cause(error: Exception, job: WorkerJob) -> Exception:
         return next(iter(failures.values()))
     return TrainingError(
         "training",
-        f"workers were lost more often than cluster.max_failures allows: {describe_lost_workers(lost, job.run)}.",
+        f"workers were lost more often than cluster.max_failures allows: {describe_lost_workers(lost, job.run_dir)}.",
         "Fix the cause, then continue with training.resume=auto.",
     )
 

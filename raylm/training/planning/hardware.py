@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass, replace
 
-from raylm.cluster.connection import connect_to_ray, is_connected, is_local
+from raylm.cluster.connection import connect_to_ray, is_connected, would_start_ray
 from raylm.cluster.discovery import LOCAL
 from raylm.cluster.hardware import Gpu, Hardware, find_hardware
 from raylm.cluster.nodes import find_nodes
@@ -63,7 +63,7 @@ class Machines(Hardware):
 
 
 def find_machines(config: TrainConfig, resources: Resources) -> Machines:
-    """Asks the connected cluster, or this machine if Ray isn't running. A worker may get only a share of its GPU."""
+    """Describes the connected cluster, or this machine without Ray. VRAM is scaled to a worker's share of its GPU."""
     hardware = find_hardware(config.cluster.placement, use_gpu=resources.use_gpu)
     machines = select_machines(
         config, hardware, find_nodes(None if is_connected() else LOCAL), use_gpu=resources.use_gpu
@@ -108,7 +108,7 @@ def find_planned_machines(config: TrainConfig, memory_gib: float | None) -> Mach
         ConfigError: The workers' memory is unknown, and `memory_gib` isn't given.
     """
     cluster = config.cluster
-    with nullcontext() if is_local(cluster.address) else connect_to_ray(cluster.address):
+    with nullcontext() if would_start_ray(cluster.address) else connect_to_ray(cluster.address):
         nodes = find_nodes(cluster.address)
         machines = find_machines(config, divide_gpus(config, Resources(use_gpu=resolve_use_gpu(cluster, nodes)), nodes))
     if memory_gib is None:

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 _GROUP_ROUNDS = 8
 """Outside of training steps, about this many rounds of micro-batches are planned together."""
 _SHORT_WAIT_S = 1.0
-"""Wait for data after which the progress line shows it."""
+"""How long a worker waits for data before the progress line says so."""
 
 
 @dataclass(slots=True)
@@ -42,7 +42,7 @@ class WorkerData:
     fetch_window: FetchWindow | None = None
     """Returns later windows from the feeder (training/data/feeder.py), if the run needs any."""
     evaluation: TokenTable | None = None
-    """The validation rows. Each of their datasets is one validation set."""
+    """The validation rows. Each source dataset is a separate validation set."""
     prompts: TokenTable | None = None
     """The evaluation prompts, if the run generates rollouts for them."""
     _steps: StepReader | None = field(default=None, init=False)
@@ -77,10 +77,10 @@ class WorkerData:
             job.config,
             use_gpu=job.resources.use_gpu,
             gpu_fraction=job.resources.engine_gpu_share,
-            run_dir=job.run.path,
+            run_dir=job.run_dir.path,
             worker_gpus=worker_gpus,
         )
-        return RolloutCollector(job.config, job.run.path, self.open_steps(run), engines, self.prompts)
+        return RolloutCollector(job.config, job.run_dir.path, self.open_steps(run), engines, self.prompts)
 
     def find_window_start(self, run: Run) -> tuple[int, ...]:
         """Returns where a run that resumes after the current step must start reading."""
@@ -148,7 +148,7 @@ def _count_group_tokens(run: Run) -> int:
 
 @contextmanager
 def _show_wait(run: Run) -> Iterator[None]:
-    """Changes the phase if the block takes long. The next step changes it back."""
+    """Shows that the run is waiting for data if the block is slow. The next step resets the phase."""
     timer = threading.Timer(_SHORT_WAIT_S, run.show, [Phase.WAITING_FOR_DATA])
     timer.start()
     try:
