@@ -1,8 +1,8 @@
-"""Runs benchmarks, and writes docs/benchmarks.md from their results.
+"""Runs benchmarks, and writes docs/benchmarks.md and its chart from their results.
 
     python benchmarks/measure.py                        all that have no result for their arguments in RUNS
     python benchmarks/measure.py tokenizing gpu_fit     these; the page keeps the results of the others
-    python benchmarks/measure.py --write                only the page
+    python benchmarks/measure.py --write                only the page and the chart
 
 Nothing else may run during a measurement. benchmarks/results has the last result of each script, with commit, date and
 machine. A result describes that commit, so a later change of raylm/ does not make it stale. RAYLM_SHARED names the
@@ -35,12 +35,14 @@ from pathlib import Path
 from typing import Any
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
+from benchmarks.charts import Comparison, Outcome, draw_comparisons
 from benchmarks.headlines import HEADLINES, Headline
 from raylm.utils.cores import count_cores
 
 ROOT = Path(__file__).parents[1]
 RESULTS = ROOT / "benchmarks/results"
 PAGE = ROOT / "docs/benchmarks.md"
+CHART = ROOT / "docs/images/benchmarks.svg"
 DATA = os.environ.get("RAYLM_SHARED", "")
 RUNS = {
     "whole_command": "--data DATA/llamafactory-demo/alpaca_en_demo.json --rounds 3 --other-rounds 1",
@@ -71,6 +73,12 @@ MARGIN = 1.05
 """Without it, equal sides would have a winner in a quarter of all comparisons of three rounds."""
 INTRODUCTION = """\
 # Benchmarks
+
+![raylm's advantage or disadvantage in each comparison, on a log scale](images/benchmarks.svg)
+
+Dots are medians, lines span the rounds, and gray means too close to call. Times and memory are inverted, so 2\u00d7
+means twice as fast or half the memory. The first rows leave out Ray Train, whose slower start
+[cancels the lead over LMFlow](comparison.md#from-the-command-to-a-model).
 
 These benchmarks ran on CPUs with small models, so compare the ratios rather than the absolute speeds. `make bench`
 regenerates this page, and `make bench-gpu` measures your own GPU. Training results from before 2026-12-31 used an
@@ -136,7 +144,13 @@ def store_result(name: str, result: dict[str, Any]) -> None:
     file = RESULTS / f"{name}.json"
     file.parent.mkdir(parents=True, exist_ok=True)
     file.write_text(json.dumps(result, indent=1, ensure_ascii=False) + "\n")
+    write_docs()
+
+
+def write_docs() -> None:
+    """Writes the page and its chart from the stored results."""
     PAGE.write_text(page())
+    CHART.write_text(chart())
 
 
 def current_commit() -> str:
@@ -184,6 +198,36 @@ def page() -> str:
     return "\n".join(parts)
 
 
+def chart() -> str:
+    """Returns the SVG at the top of the page."""
+    results = stored_results()
+    rows = []
+    for headline in HEADLINES:
+        if is_measured(headline, results):
+            rows += list_comparisons(headline, results[headline.script]["result"]["rounds"])
+    return "\n".join(draw_comparisons(rows)) + "\n"
+
+
+def is_measured(headline: Headline, results: dict[str, dict[str, Any]]) -> bool:
+    """Returns whether both sides have a current result. A script whose peer is missing stores no rounds."""
+    return headline.script not in list_unmeasured() and "rounds" in results[headline.script]["result"]
+
+
+def list_comparisons(headline: Headline, quantities: dict[str, dict[str, list[float]]]) -> list[Comparison]:
+    """Returns a row for the headline's quantity on every workload, since its own may be the most favorable one.
+
+    A quantity's name has the workload after a comma, as in `conversations/s, agents`.
+    """
+    measure = headline.quantity.partition(",")[0]
+    title = f"{headline.title} vs. {headline.other}"
+    rows = []
+    for quantity, rounds in quantities.items():
+        if quantity.partition(",")[0] == measure:
+            advantages = list_advantages(headline, rounds)
+            rows.append(Comparison(title=title, quantity=quantity, advantages=advantages, outcome=judge(advantages)))
+    return rows
+
+
 def describe_real_size() -> list[str]:
     """Returns the section on real_size.py, whose cases are too long for RUNS and store their own results."""
     results = {file.stem: json.loads(file.read_text()) for file in sorted(RESULTS.glob("real_size/*.json"))}
@@ -196,11 +240,10 @@ def describe_headlines(results: dict[str, dict[str, Any]]) -> list[str]:
     table = "| | model and data | measured | raylm | compared with | ratio (range) | winner | CPU-specific | date |\n"
     table += "|---" * 9 + "|\n"
     notes = []
-    unmeasured = list_unmeasured()
     for headline in HEADLINES:
         cells = ["", headline.other, "not measured yet", ""]
         measured_on = ""
-        if headline.script not in unmeasured and "rounds" in results[headline.script]["result"]:  # or a peer is missing
+        if is_measured(headline, results):
             stored = results[headline.script]
             cells = compare_sides(headline, stored["result"]["rounds"][headline.quantity])
             measured_on = stored["date"]
@@ -212,15 +255,28 @@ def describe_headlines(results: dict[str, dict[str, Any]]) -> list[str]:
 
 
 def compare_sides(headline: Headline, rounds: dict[str, list[float]]) -> list[str]:
-    """Returns the cells of both medians, their ratio and the winner, which is better by MARGIN in all rounds."""
+    """Returns the cells of both medians, their ratio and the winner."""
     ours = rounds[headline.ours]
     other = rounds[headline.other]
-    ratios = list_ratios(headline, rounds)
-    winner = "cannot tell"
-    if min(ratios) > MARGIN or max(ratios) < 1 / MARGIN:
-        winner = headline.ours if (ratios[0] > 1) == (headline.better == "higher") else headline.other
+    winners = {"better": headline.ours, "worse": headline.other, "too close to call": "cannot tell"}
+    winner = winners[judge(list_advantages(headline, rounds))]
     medians = [shown(statistics.median(ours)), f"{headline.other}: {shown(statistics.median(other))}"]
-    return [*medians, format_range(ratios), winner]
+    return [*medians, format_range(list_ratios(headline, rounds)), winner]
+
+
+def judge(advantages: Sequence[float]) -> Outcome:
+    """Returns how our side did. A winner is better by MARGIN in all rounds."""
+    if min(advantages) > MARGIN:
+        return "better"
+    if max(advantages) < 1 / MARGIN:
+        return "worse"
+    return "too close to call"
+
+
+def list_advantages(headline: Headline, rounds: dict[str, list[float]]) -> list[float]:
+    """Returns how many times better our side was in each round."""
+    ratios = list_ratios(headline, rounds)
+    return ratios if headline.better == "higher" else [1 / ratio for ratio in ratios]
 
 
 def list_ratios(headline: Headline, rounds: dict[str, list[float]]) -> list[float]:
@@ -266,10 +322,10 @@ def main() -> None:
     """Runs the scripts one after the other. Exits with an error if one of them has failed."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("names", nargs="*", metavar="NAME", help=", ".join(RUNS))
-    parser.add_argument("--write", action="store_true", help="only write the page")
+    parser.add_argument("--write", action="store_true", help="only write the page and the chart")
     options = parser.parse_args()
     if options.write:
-        PAGE.write_text(page())
+        write_docs()
         return
     if unknown := sorted(set(options.names) - set(RUNS)):
         parser.error(f"unknown script {unknown[0]}. Use {', '.join(RUNS)}.")

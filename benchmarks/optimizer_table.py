@@ -21,6 +21,7 @@ import pandas as pd
 sys.path.insert(0, str(Path(__file__).parents[1]))
 import benchmarks  # noqa: F401  (ignores running Ray clusters)
 import raylm
+from benchmarks.charts import BLUE, GRAY, GRID, ROW_HEIGHT, draw_stripe, open_chart
 from raylm.runs.metrics import read_metrics_dataframe
 
 LMFLOW_LOSSES = {
@@ -71,7 +72,6 @@ OTHER_SEEDS = [1, 2, 3]
 PANELS = {"test": "Test loss at its best rate", "lmflow": "LMFlow's training loss at 1e-5"}
 LEFT = 160
 TOP = 64
-ROW_HEIGHT = 20
 PANEL_WIDTH = 240
 PANEL_GAP = 50
 
@@ -167,16 +167,14 @@ def format_results(table: pd.DataFrame, seeds: pd.Series, trials: pd.DataFrame) 
 
 
 def draw_chart(table: pd.DataFrame, seeds: pd.Series) -> Iterator[str]:
-    """Yields the lines of an SVG dot plot. It has its own background, so it's readable on dark pages too."""
+    """Yields the lines of an SVG dot plot."""
     width = LEFT + len(PANELS) * (PANEL_WIDTH + PANEL_GAP)
     height = TOP + (len(table) + 1) * ROW_HEIGHT
-    yield f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {width} {height}" width="{width}"'
-    yield '  font-family="sans-serif" font-size="12" text-anchor="middle" fill="#1f2328">'
-    yield '<rect width="100%" height="100%" rx="6" fill="#fff"/>'
+    yield from open_chart(width, height)
     for row, name in enumerate(table.index):
         y = TOP + row * ROW_HEIGHT
         if row % 2 == 0:
-            yield f'<path d="M8 {y}H{width - 8}" stroke="#f3f5f7" stroke-width="{ROW_HEIGHT}"/>'
+            yield draw_stripe(y, width)
         yield f'<text x="{LEFT - 20}" y="{y + 4}" text-anchor="end">{name}</text>'
     for number, (column, heading) in enumerate(PANELS.items()):
         yield f'<g transform="translate({LEFT + number * (PANEL_WIDTH + PANEL_GAP)} {TOP})">'
@@ -197,12 +195,12 @@ def _draw_panel(losses: pd.Series, seeds: pd.Series | None) -> Iterator[str]:
     if seeds is not None:
         left = place(seeds.min())
         right = place(seeds.max())
-        yield f'<path d="M{left} -10H{right}v{bottom}H{left}z" fill="#0969da" opacity="0.15"/>'
-        yield f'<text x="{(left + right) / 2}" y="-17" fill="#0969da">AdamW with {len(seeds)} seeds</text>'
+        yield f'<path d="M{left} -10H{right}v{bottom}H{left}z" fill="{BLUE}" opacity="0.15"/>'
+        yield f'<text x="{(left + right) / 2}" y="-17" fill="{BLUE}">AdamW with {len(seeds)} seeds</text>'
     for loss in (low, (low + high) / 2, high):
-        yield f'<path d="M{place(loss)} -10v{bottom}" stroke="#d0d7de"/>'
+        yield f'<path d="M{place(loss)} -10v{bottom}" stroke="{GRID}"/>'
         yield f'<text x="{place(loss)}" y="{bottom + 6}">{loss:.2f}</text>'
-    color = "#57606a" if seeds is None else "#0969da"
+    color = GRAY if seeds is None else BLUE
     for row, loss in enumerate(losses):
         yield f'<circle cx="{place(loss)}" cy="{row * ROW_HEIGHT}" r="5" fill="{color}"/>'
 

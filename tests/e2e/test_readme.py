@@ -183,6 +183,17 @@ def test_the_readme_starts_with_commands_from_getting_started() -> None:
     assert {train, chat} <= set(read_commands(ROOT / "docs/getting-started.md"))
 
 
+def test_the_readme_shows_output_and_installs_as_the_guides_do() -> None:
+    readme = (ROOT / "README.md").read_text()
+    guides = "".join((ROOT / "docs" / name).read_text() for name in ("README.md", "getting-started.md"))
+    shown = "".join(re.findall(r"```text\n(.*?)```", readme, re.DOTALL))
+    assert set(shown.splitlines()) <= set(guides.splitlines())
+    installs = set(re.findall(r"`((?:pip install|uv sync) [^`]+)`", readme))
+    documented = {command.line.partition("#")[0].strip() for command in read_commands(ROOT / "docs/installation.md")}
+    assert installs
+    assert installs <= documented
+
+
 def test_documented_programs_accept_their_arguments() -> None:
     text = "\n".join(file.read_text() for file in (*PAGES, *SOURCES)).replace("\\\n", " ")
     commands = re.findall(r"python ((?:jobs|serve)/\w+\.py)([^`\n]*)", text)

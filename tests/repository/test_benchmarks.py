@@ -3,14 +3,42 @@
 import json
 import re
 import statistics
+from dataclasses import replace
+from xml.etree import ElementTree
 
 from benchmarks import measure
+from benchmarks.charts import draw_comparisons
 from benchmarks.headlines import HEADLINES
 from raylm.optim.learning_rate import choose_learning_rate
 
 
-def test_the_page_is_written_from_the_stored_results() -> None:
+def read_prose(page: str) -> str:
+    """Returns a page's text on one line."""
+    return " ".join((measure.ROOT / page).read_text().split())
+
+
+def test_the_page_and_its_chart_are_written_from_the_stored_results() -> None:
     assert measure.PAGE.read_text() == measure.page(), "run: python benchmarks/measure.py --write"
+    assert measure.CHART.read_text() == measure.chart(), "run: python benchmarks/measure.py --write"
+
+
+def test_the_chart_has_every_workload_and_counts_less_time_as_better() -> None:
+    headline = replace(HEADLINES[0], quantity="seconds, short", better="lower", other="peer")
+    quantities = {
+        "seconds, short": {"raylm": [1.0, 1.0], "peer": [2.0, 4.0]},
+        "seconds, long": {"raylm": [2.0, 2.0], "peer": [1.0, 1.0]},
+        "seconds, mixed": {"raylm": [1.0, 1.0], "peer": [1.0, 2.0]},
+        "seconds to exit": {"raylm": [1.0, 1.0], "peer": [1.0, 1.0]},
+    }
+    rows = measure.list_comparisons(headline, quantities)
+    assert [(row.advantages, row.outcome) for row in rows] == [
+        ([2, 4], "better"),
+        ([0.5, 0.5], "worse"),
+        ([1, 2], "too close to call"),
+    ]
+    dots = ElementTree.fromstring("\n".join(draw_comparisons(rows))).findall(".//{*}circle")
+    better, worse, close = (float(dot.attrib["cx"]) for dot in dots)
+    assert worse < close < better
 
 
 def test_a_linked_figure_is_a_stored_ratio() -> None:
@@ -29,26 +57,47 @@ def test_a_linked_figure_is_a_stored_ratio() -> None:
         assert figure in stored, script
 
 
-def test_the_readme_quotes_the_stored_scores() -> None:
-    readme = " ".join((measure.ROOT / "README.md").read_text().split())
+def test_the_docs_quote_the_stored_scores() -> None:
     scores = {}
     for name, row in measure.stored_results()["defaults"]["result"].items():
         scores[name] = row["score (95% interval)"].split()[1].replace(".0%", "%")
     for method in ("lora", "lisa"):
         summary = json.loads((measure.RESULTS / f"real_size/1.7b-{method}.json").read_text())["summary"]
         scores[f"large-{method}"] = f"{100 * summary['exact match']:g}%"
-    for quote in (
-        "LoRA {banking77-lora}, QLoRA {banking77-qlora}, LISA {banking77-lisa}, full {banking77-full}",
-        "LoRA {snips}",
-        "DPO {dpo}, KTO {kto}",
-        "DPO reached {dpo-triple-rate}",
-        "{large-lora} on Banking77 with LoRA, and {large-lisa} with LISA",
-    ):
-        assert quote.format_map(scores) in readme
+    methods = "LoRA {banking77-lora}, QLoRA {banking77-qlora}, LISA {banking77-lisa}, full {banking77-full}"
+    quotes = {
+        "with {banking77-lora} accuracy": "README.md",
+        methods: "docs/training.md",
+        "LoRA {snips}": "docs/training.md",
+        "DPO {dpo}, KTO {kto}": "docs/training.md",
+        "DPO reached {dpo-triple-rate}": "docs/training.md",
+        "{large-lora} on Banking77 with LoRA, and {large-lisa} with LISA": "docs/gpu-status.md",
+    }
+    for quote, page in quotes.items():
+        assert quote.format_map(scores) in read_prose(page)
 
 
-def test_the_readme_quotes_every_whole_command() -> None:
-    lines = (measure.ROOT / "README.md").read_text().splitlines()
+def test_the_readme_quotes_the_computed_tokens() -> None:
+    one_worker = measure.stored_results()["sft_throughput"]["result"]["tool-calls"]["raylm / TRL"]
+    [eight_workers] = re.findall(rf"([\d.]+) instead of {one_worker:.2f} with the same batch on eight", measure.page())
+    quote = f"{one_worker:.0%} of TRL's tokens with one worker, and {float(eight_workers):.0%} with eight"
+    assert quote in read_prose("README.md")
+
+
+def test_the_readme_quotes_the_comparison_with_lmflow() -> None:
+    result = measure.stored_results()["whole_command"]["result"]
+    [headline] = [headline for headline in HEADLINES if headline.script == "whole_command"]
+    mixed = statistics.median(measure.list_ratios(headline, result["rounds"]["CPU seconds, all lengths"]))
+    short = statistics.median(measure.list_ratios(headline, result["rounds"]["CPU seconds, short rows"]))
+    on_ray_train_s = result["LoRA, short rows: raylm on Ray Train"]["CPU seconds"]
+    lmflow_s = result["LoRA, short rows: LMFlow"]["CPU seconds"]
+    readme = read_prose("README.md")
+    assert f"{mixed:.0%} of LMFlow's CPU time on rows of mixed lengths, and {short:.0%} on short rows" in readme
+    assert f"{on_ray_train_s / lmflow_s:.0%} with Ray Train" in readme
+
+
+def test_the_comparison_page_quotes_every_whole_command() -> None:
+    lines = (measure.ROOT / "docs/comparison.md").read_text().splitlines()
     rows = {cells[0]: cells for line in lines if (cells := [cell.strip() for cell in line.split("|")[1:]])}
     tools = rows["CPU seconds (peak memory)"]
     result = measure.stored_results()["whole_command"]["result"]
@@ -63,7 +112,7 @@ def test_the_readme_quotes_every_whole_command() -> None:
 
 
 def test_every_script_is_measured() -> None:
-    tools = {"measure", "headlines", "rounds", "optimizer_table", "sft_data", "watching"}
+    tools = {"measure", "charts", "headlines", "rounds", "optimizer_table", "sft_data", "watching"}
     scripts = {file.stem for file in (measure.ROOT / "benchmarks").glob("[!_]*.py")} - tools
     assert scripts == {*measure.RUNS, "real_size"}
     assert {file.stem for file in measure.RESULTS.iterdir()} <= scripts
