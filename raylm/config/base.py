@@ -2,10 +2,11 @@
 
 import os
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from enum import Flag, auto
 from functools import cache
-from typing import Annotated, Any, ClassVar, TypeVar, get_args, get_origin
+from types import EllipsisType, NoneType
+from typing import Annotated, Any, ClassVar, Literal, TypeVar, get_args, get_origin
 
 from pydantic import (
     AfterValidator,
@@ -186,7 +187,8 @@ def convert_path(value: ValueT) -> ValueT | str:
 
 
 class BaseConfig(BaseModel):
-    """A frozen configuration section that rejects unknown keys. Each field's docstring is its help text."""
+    """A frozen configuration section that rejects unknown keys. Each field's docstring is its help text, and each list
+    also takes a single item."""
 
     model_config = ConfigDict(
         extra="forbid",
@@ -216,8 +218,12 @@ class BaseConfig(BaseModel):
 
     @field_validator("*", mode="before")
     @classmethod
-    def read_scalars(cls, value: Any, info: ValidationInfo) -> Any:
-        return read_scalars(value, _collect_field_types(cls, str(info.field_name)))
+    def read_value(cls, value: Any, info: ValidationInfo) -> Any:
+        name = str(info.field_name)
+        types = _collect_field_types(cls, name)
+        if takes_list(types):
+            value = wrap_single_item(value, cls.model_fields[name].annotation)
+        return read_scalars(value, types)
 
 
 OptionalSection = Annotated[ValueT, Field(exclude_if=lambda section: not section.model_fields_set)]
@@ -243,6 +249,25 @@ _ACCEPTING: dict[type, set[type]] = {
 def accepts(types: set[type], value: JsonValue) -> bool:
     """Returns whether a field of these types accepts this number, boolean, list or mapping. Booleans aren't numbers."""
     return Any in types or not types.isdisjoint(_ACCEPTING.get(type(value), types))
+
+
+def takes_list(types: set[type]) -> bool:
+    """Returns whether a field of these types takes any number of items, unlike a range such as `num_workers=[2, 8]`."""
+    return dict not in types and (list in types or EllipsisType in types)
+
+
+def wrap_single_item(value: object, annotation: Any) -> object:
+    """Returns a list setting's value as a list if it's a single item.
+
+    Values that mean something else stay unchanged: None, and a union's other members, such as `all-linear`.
+    """
+    is_single = isinstance(value, str | Mapping | BaseModel) or callable(value) or not isinstance(value, Iterable)
+    if value is None or not is_single:
+        return value
+    members = () if get_origin(annotation) in (list, tuple) else get_args(annotation)
+    others = [member for member in members if member is not NoneType and not takes_list(collect_types(member))]
+    is_other = any(get_origin(member) is not Literal or value in get_args(member) for member in others)
+    return value if is_other else [value]
 
 
 def read_scalars(value: Any, types: set[type]) -> Any:

@@ -31,11 +31,6 @@ _SMALL_PIECE_BYTES = 2**15
 _DATASET_PATH = re.compile(r"^hf://|\.(jsonl?|ndjson|parquet|arrow|csv|tsv|xlsx)\b|\*")
 
 
-def wrap_in_list(value: ValueT) -> ValueT | list[ValueT]:
-    """Accepts a single item in place of a list."""
-    return [value] if isinstance(value, str | int | dict) or callable(value) else value
-
-
 def wrap_path_in_section(value: ValueT) -> ValueT | dict[str, ValueT]:
     """Accepts a path or a reward function as shorthand for a section."""
     return {"path": value} if isinstance(value, str) or callable(value) else value
@@ -127,8 +122,9 @@ def _refuse_objects(value: ValueT) -> ValueT:
     """Raises ValueError for an object among datasets. pydantic would take the columns of a data frame for paths."""
     sources = value if isinstance(value, list | tuple) else [value]
     paths = [convert_path(source.get("path")) for source in sources if isinstance(source, Mapping)]
-    has_paths = any(isinstance(path, str) for path in paths)  # then, other keys are mistakes
-    for candidate in (*sources, *paths) if has_paths else (value, *sources, *paths):
+    # In a single mapping, or next to a path, other keys are mistakes rather than columns.
+    may_be_rows = len(sources) > 1 and not any(isinstance(path, str) for path in paths)
+    for candidate in (value, *sources, *paths) if may_be_rows else (*sources, *paths):
         if is_data_object(candidate):
             kind = find_object_type(candidate) or "list of rows"
             hint = "" if find_object_type(candidate) else ". If it is a list of datasets, each needs the key `path`"
@@ -155,20 +151,16 @@ def _add_columns(sources: tuple[SourceConfig, ...], info: ValidationInfo) -> tup
     return sources
 
 
-Texts = Annotated[tuple[str, ...], BeforeValidator(wrap_in_list), Mark.TEXT]
-StopStrings = Annotated[
-    tuple[Annotated[str, Field(min_length=1)], ...], BeforeValidator(wrap_in_list), Mark.TEXT, Mark.NEWLINES
-]
+Texts = Annotated[tuple[str, ...], Mark.TEXT]
+StopStrings = Annotated[tuple[Annotated[str, Field(min_length=1)], ...], Mark.TEXT, Mark.NEWLINES]
 TrainSources = Annotated[
     tuple[Annotated[SourceConfig, BeforeValidator(wrap_path_in_section)], ...],
-    BeforeValidator(wrap_in_list),
     BeforeValidator(_refuse_objects),
     AfterValidator(_add_columns),
 ]
 Sources = Annotated[TrainSources, AfterValidator(_refuse_weights)]
 EvalSources = Annotated[
     tuple[Annotated[EvalSourceConfig, BeforeValidator(wrap_path_in_section)], ...],
-    BeforeValidator(wrap_in_list),
     BeforeValidator(_refuse_objects),
     AfterValidator(_add_columns),
     AfterValidator(_refuse_weights),

@@ -5,7 +5,7 @@ from typing import Annotated, Literal, Self
 from pydantic import BeforeValidator, Field, model_validator
 
 from raylm.config.base import BaseConfig, LocalPath, Location, Mark
-from raylm.config.data import ColumnNames, EvalSourceConfig, EvalSources, wrap_in_list, wrap_path_in_section
+from raylm.config.data import ColumnNames, EvalSourceConfig, EvalSources, wrap_path_in_section
 from raylm.config.inference import BatchSamplingConfig, InferenceConfig
 from raylm.config.rollout import RewardSources
 from raylm.storage.urls import is_server_url
@@ -91,7 +91,7 @@ class PeriodicEvaluationConfig(BaseConfig):
     """Multiple-choice tasks to run during training, whenever the loss on `data.eval` is measured. Results are logged as
     `eval/TASK/accuracy`."""
 
-    tasks: Annotated[tuple[LocalPath, ...], BeforeValidator(wrap_in_list), Mark.YAML] = Field(min_length=1)
+    tasks: Annotated[tuple[LocalPath, ...], Mark.YAML] = Field(min_length=1)
     """Task names, or YAML files that define your own tasks (docs/evaluation.md)."""
     task_data: Annotated[LocalPath | None, Mark.PATH] = None
     """Folder containing the tasks' data. Default: download it from the Hugging Face Hub."""
@@ -124,7 +124,7 @@ class EvaluateConfig(BatchSamplingConfig, InferenceConfig):
     against: Annotated[Location, Field(min_length=1)] | None = "auto"
     """Model to compare with on the same questions, or null for none. `auto` is the model that a run started from. It
     gets all of `model`'s settings except `adapter` and `revision`."""
-    tasks: Annotated[tuple[LocalPath, ...], BeforeValidator(wrap_in_list)] = ()
+    tasks: tuple[LocalPath, ...] = ()
     """Built-in tasks (listed in docs/evaluation.md), YAML files that define your own, or lm-evaluation-harness tasks
     such as `lm_eval:mmlu`."""
     suite: Literal["lmflow"] | None = None
@@ -148,7 +148,7 @@ class EvaluateConfig(BatchSamplingConfig, InferenceConfig):
     system: str | None = None
     """System prompt for conversations and chat tasks that don't have one, applied to both models. Default: the
     `data.system` exported with `model`. For a server, that's only known for losses and multiple-choice tasks."""
-    metrics: Annotated[tuple[MetricName, ...], BeforeValidator(wrap_in_list)] = ()
+    metrics: tuple[MetricName, ...] = ()
     """Metrics to report. `exact_match`, `chrf` and `finished` (the share that end by themselves) score generated
     answers to `data`. `nll` is the loss in nats per token; `nll_per_byte` is comparable across tokenizers. Default:
     accuracy for tasks and preference pairs, nll and perplexity for other datasets."""

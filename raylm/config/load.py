@@ -4,8 +4,7 @@ import os
 import re
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from types import EllipsisType
-from typing import Any, TypeGuard, get_origin
+from typing import Any, TypeGuard
 
 import yaml
 from pydantic import BaseModel, ValidationError
@@ -23,6 +22,8 @@ from raylm.config.base import (
     convert_path,
     map_texts,
     map_values,
+    takes_list,
+    wrap_single_item,
 )
 from raylm.config.deepspeed import derive_deepspeed_settings, forget_replaced_json
 from raylm.config.migration import refuse_other_tool
@@ -254,19 +255,13 @@ def _add_up(config_class: type[BaseConfig], changes: Sequence[Mapping[str, Any]]
 
 
 def _combine(field: FieldInfo, earlier: object, later: object) -> object:
-    has_two_lists = isinstance(earlier, list) and isinstance(later, list)
-    # In a union, a single value such as `all-linear` is an alternative to the list rather than an item.
-    if _takes_list(field) and (has_two_lists or get_origin(field.annotation) in (list, tuple)):
-        old_items, new_items = (value if isinstance(value, list) else [value] for value in (earlier, later))
-        # Advice names complete lists, which overlap with the command's own. Only free text is meant to repeat.
-        return old_items + [item for item in new_items if item not in old_items or Mark.TEXT in field.metadata]
+    if takes_list(collect_types(field.annotation)):
+        old_items = wrap_single_item(earlier, field.annotation)
+        new_items = wrap_single_item(later, field.annotation)
+        if isinstance(old_items, list) and isinstance(new_items, list):
+            # Advice names complete lists, which overlap with the command's own. Only free text is meant to repeat.
+            return old_items + [item for item in new_items if item not in old_items or Mark.TEXT in field.metadata]
     return earlier | later if isinstance(earlier, dict) and isinstance(later, dict) else later
-
-
-def _takes_list(field: FieldInfo) -> bool:
-    """Returns whether a setting takes any number of items, unlike a range such as `num_workers=[2, 8]`."""
-    types = collect_types(field.annotation)
-    return dict not in types and (list in types or EllipsisType in types)
 
 
 def _parse_override(item: str, config_class: type[BaseConfig]) -> tuple[str, Any]:
@@ -279,11 +274,12 @@ def _parse_override(item: str, config_class: type[BaseConfig]) -> tuple[str, Any
     field = find_field(config_class, qualify_name(config_class, name, value))
     if field is None:
         return name, value
-    if isinstance(value, dict | list) and not accepts(collect_types(field.annotation), value):
+    types = collect_types(field.annotation)
+    if isinstance(value, dict | list) and not accepts(types, value):
         value = text  # such as `User: {input_text}` for a template
     if Mark.TEXT in field.metadata:
         value = text if re.fullmatch(r"\[/?[A-Z_\d]+\]", text) else value  # a marker such as [INST]
-    elif _takes_list(field) and _COMMA_LIST.fullmatch(text) and not os.path.exists(text):
+    elif takes_list(types) and _COMMA_LIST.fullmatch(text) and not os.path.exists(text):
         value = _parse_value(f"[{text}]")
     is_quoted = value != text and re.search(r"""(^|[\[,])\s*['"]""", text)
     if Mark.NEWLINES in field.metadata and not is_quoted:

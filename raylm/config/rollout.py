@@ -8,7 +8,7 @@ from pydantic import BeforeValidator, Field, field_validator
 
 from raylm.cluster.placement import Demand
 from raylm.config.base import LocalPath, Location, Mark, NamesCode
-from raylm.config.data import wrap_in_list, wrap_path_in_section
+from raylm.config.data import wrap_path_in_section
 from raylm.config.engine import check_engine_keys
 from raylm.config.placement import ActorPlacementConfig, NodeSelectionConfig
 from raylm.errors import ConfigError
@@ -60,9 +60,7 @@ class RewardConfig(ActorPlacementConfig):
         return Demand("reward source", 1, {"GPU": self.reserved_gpus}, self.placement, where, remedy)
 
 
-RewardSources = Annotated[
-    tuple[Annotated[RewardConfig, BeforeValidator(wrap_path_in_section)], ...], BeforeValidator(wrap_in_list)
-]
+RewardSources = tuple[Annotated[RewardConfig, BeforeValidator(wrap_path_in_section)], ...]
 
 
 def name_reward_sources(sources: Sequence[RewardConfig]) -> list[str]:

@@ -77,7 +77,7 @@ def _check_list(value: object) -> list[Any] | None:
     if contains_distribution(values):
         raise ValueError(f"cannot contain Ray Tune distributions. {_USE_CONDITIONS}")
     if values is not None and not isinstance(values, list):
-        raise ValueError(f"needs a list, such as [{value}]")
+        raise ValueError(f"needs a list, not a {type(value).__name__}")
     return values
 
 
@@ -279,7 +279,7 @@ def _find_first_choice(dimension: object) -> object:
     choices = getattr(dimension, "categories", None)
     if isinstance(dimension, dict):
         choices = dimension.get("choice", dimension.get("grid_search"))
-    return choices[0] if isinstance(choices, list | tuple) and choices else None
+    return next(iter(choices), None) if isinstance(choices, list | tuple) else choices
 
 
 def _flatten_space(space: ValueT) -> ValueT | dict[str, Any]:

@@ -5,11 +5,10 @@ import re
 from dataclasses import replace
 from typing import Annotated, Any, Literal, Self
 
-from pydantic import AfterValidator, BeforeValidator, Field, field_validator, model_validator
+from pydantic import AfterValidator, Field, field_validator, model_validator
 
 from raylm.cluster.placement import Placement, PlacementStrategy
 from raylm.config.base import BaseConfig, LocalPath, Location, Mark, ValueT
-from raylm.config.data import wrap_in_list
 from raylm.config.engine import ENGINE_NAMES, EngineDtype
 from raylm.config.placement import ActorPlacementConfig
 from raylm.config.shared import RopeConfig
@@ -195,7 +194,7 @@ def _normalize_host(host: str) -> str:
     return host.lower().strip("[]")
 
 
-HostNames = Annotated[tuple[Annotated[str, AfterValidator(_normalize_host)], ...], BeforeValidator(wrap_in_list)]
+HostNames = tuple[Annotated[str, AfterValidator(_normalize_host)], ...]
 
 
 class ServeArgs(ModelArgs):
@@ -290,9 +289,9 @@ class ServeConfig(ServeArgs):
     """Address of a running Ray cluster. The default is the same as for `cluster.address`."""
     start_timeout_s: float = Field(default=600.0, gt=0)
     """Seconds to wait for the server to become ready. Restarts whenever downloading or loading weights advances."""
-    drop_names: Annotated[list[str], BeforeValidator(wrap_in_list)] = []
+    drop_names: list[str] = []
     """For `raylm deploy`: model names and aliases that the upgrade may remove."""
-    drop_settings: Annotated[list[str], BeforeValidator(wrap_in_list)] = []
+    drop_settings: list[str] = []
     """For `raylm deploy`: settings that the upgrade may reset to their defaults, such as `speculation` or
     `engine.seed`."""
 

@@ -9,7 +9,6 @@ from typing import Annotated, Any, Literal, Self
 from pydantic import BeforeValidator, Field, model_validator
 
 from raylm.config.base import BaseConfig, LocalPath, Location, Mark, NamesCode, read_resume
-from raylm.config.data import wrap_in_list
 from raylm.config.metrics import infer_metric_mode
 
 Precision = Literal["auto", "bf16", "fp16", "fp32"]
@@ -117,7 +116,7 @@ class TrainerConfig(BaseConfig):
     check_gradients: bool | Literal["auto"] = "auto"
     """Before the first step, check a short sequence's gradients against unfused attention and plain cross-entropy
     (docs/training.md). `auto`: only on GPUs. You can change it when resuming."""
-    profile_steps: Annotated[tuple[Annotated[int, Field(ge=1)], ...], BeforeValidator(wrap_in_list)] = ()
+    profile_steps: tuple[Annotated[int, Field(ge=1)], ...] = ()
     """Steps to record with torch.profiler, such as `[10, 11, 12]`. Each rank saves its traces in
     `output`/profiler-traces. You can change it when resuming."""
     resume: Annotated[Location | None, BeforeValidator(read_resume), Mark.CHECKPOINT] = None

@@ -3,10 +3,9 @@
 import re
 from typing import Annotated, Literal, Self
 
-from pydantic import AfterValidator, BeforeValidator, Field, model_validator
+from pydantic import AfterValidator, Field, model_validator
 
 from raylm.config.base import BaseConfig, Location
-from raylm.config.data import wrap_in_list
 from raylm.config.serving import AUTHORITY, AbsolutePath, HostNames
 
 
@@ -31,7 +30,7 @@ class UiConfig(BaseConfig):
     """The runs folder, where uploads and new runs are written. On a cluster, all nodes must share it."""
     read_only: bool = False
     """Block uploads, and don't let users start or stop runs, exports, evaluations or chats."""
-    models: Annotated[tuple[Location, ...], BeforeValidator(wrap_in_list)] = ()
+    models: tuple[Location, ...] = ()
     """The only models that users may train, as Hub IDs or folders. Default: any model on the Hugging Face Hub."""
     max_upload_mib: float = Field(default=512, gt=0)
     """Maximum upload size in MiB."""
@@ -41,9 +40,7 @@ class UiConfig(BaseConfig):
     allowed_hosts: HostNames = ()
     """Extra names or IP addresses to accept in the `Host` header, on any port. Loopback addresses and `host` are always
     allowed. With host=0.0.0.0, so are all IP addresses and this machine's name."""
-    allowed_origins: Annotated[
-        tuple[Annotated[str, AfterValidator(_normalize_origin)], ...], BeforeValidator(wrap_in_list)
-    ] = ()
+    allowed_origins: tuple[Annotated[str, AfterValidator(_normalize_origin)], ...] = ()
     """The web UI's public addresses, such as https://ui.example.com, if a reverse proxy rewrites the `Host` header. By
     default, `Origin` must have the same host and port as `Host`."""
     host: str = Field(default="127.0.0.1", min_length=1)

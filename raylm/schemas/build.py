@@ -41,8 +41,14 @@ def _accept_one_dimension(dimensions: JsonSchemaValue) -> list[JsonSchemaValue]:
     return [dimension, {**dimensions, "items": dimension}]
 
 
+def _accept_one_item(setting: JsonSchemaValue) -> list[JsonSchemaValue]:
+    """Ranges have `prefixItems` instead of `items`, so they stay as they are."""
+    items = [form["items"] for form in setting.get("anyOf", [setting]) if "items" in form]
+    return [*items, setting]
+
+
 _SHORT_FORMS: dict[str, Callable[[JsonSchemaValue], list[JsonSchemaValue]]] = {
-    "wrap_in_list": lambda items: [items["items"], items],
+    "read_value": _accept_one_item,
     "wrap_path_in_section": lambda section: [_TEXT, section],
     "_wrap_name_in_section": lambda section: [section["properties"]["name"], section],
     "_list_alternatives": _accept_one_dimension,
@@ -61,7 +67,7 @@ class _FileSchema(GenerateJsonSchema):
         if list_forms is None:
             return long_form
         resolved = self.resolve_ref_schema(long_form)
-        return {"anyOf": [long_form if form is resolved else form for form in list_forms(resolved)]}
+        return self.get_union_of_schemas([long_form if form is resolved else form for form in list_forms(resolved)])
 
     def default_schema(self, schema: core_schema.WithDefaultSchema) -> JsonSchemaValue:
         """An editor would insert all settings of the default of a section."""

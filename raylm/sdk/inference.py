@@ -259,7 +259,7 @@ def evaluate(
         return run_evaluation(saved)
 
 
-def compare(old: str | Path, new: str | Path, metrics: Sequence[str] = ()) -> EvaluationResult:
+def compare(old: str | Path, new: str | Path, metrics: str | Sequence[str] = ()) -> EvaluationResult:
     """Compares two models' saved evaluation results without loading either model.
 
     Args:
@@ -278,7 +278,8 @@ def compare(old: str | Path, new: str | Path, metrics: Sequence[str] = ()) -> Ev
     """
     from raylm.evaluation.run import compare_folders
 
-    return compare_folders([to_local_path(old), to_local_path(new)], metrics)
+    names = [metrics] if isinstance(metrics, str) else metrics
+    return compare_folders([to_local_path(old), to_local_path(new)], names)
 
 
 def _refuse_overrides_as_prompts(prompts: object) -> None:

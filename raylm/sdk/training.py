@@ -51,7 +51,7 @@ def train(
     eval_ratio: float | None = DEFAULT,
     num_workers: int | tuple[int, int] | Literal["auto"] = DEFAULT,
     resume: bool | str | Path | None = DEFAULT,
-    callbacks: Sequence[Callback] = (),
+    callbacks: Callback | Sequence[Callback] = (),
     **settings: Any,
 ) -> TrainResult:
     """Fine-tunes a model with SFT, preference optimization, RLHF or distillation, depending on `objective.name`.

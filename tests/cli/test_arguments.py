@@ -71,6 +71,8 @@ def test_a_command_own_options_can_be_spelled_as_settings() -> None:
         ("train M data=f", "method=full freeze=[a] training.method=lora training.freeze=[]", "method=lora"),
         ("train M data=f", "num_workers=[1,2] num_workers=[2,4]", "num_workers=[2,4]"),
         ("train M data=f", "target_modules=q,k target_modules=[v]", "target_modules=[q,k,v]"),
+        ("train M data=f", "--target_modules q --target_modules v", "target_modules=[q,v]"),
+        ("train M data=f", "--report_to wandb report_to=mlflow", "report_to=[wandb,mlflow]"),
         ("train M data=f", "target_modules=[q] target_modules=all-linear", "target_modules=all-linear"),
         ("train M data=f", "target_modules=[q] lora=null target_modules=[v]", "target_modules=[v]"),
         ("sweep M trials=1 space.learning_rate=suggested", "set.rewards=a rewards=b --rewards c", "rewards=[a,b,c]"),

@@ -27,7 +27,8 @@ Commands with [settings](configuration.md) all read them the same way:
 - A name needs its section, as in `optimizer.name`, only if several sections have it. A plain value sets a section's
   main setting, as in `optimizer=lion`.
 - Values are YAML, so quote lists and mappings: `'data=[a.jsonl, b.jsonl]'`. Plain names only need commas:
-  `tasks=piqa,gsm8k`. An empty value is an error, so write `null` to unset something.
+  `tasks=piqa,gsm8k`. Any list takes a single value, as in `report_to=wandb`.
+- An empty value is an error, so write `null` to unset something.
 - Repeated lists and mappings add up, as in `--data a.jsonl --data b.jsonl`, and together replace a YAML file's value.
   For other settings, the last value wins.
 - In stop strings and tokens, an uppercase marker such as `[END]` is text. `stop='\\n'` stops at a line break.

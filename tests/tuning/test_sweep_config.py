@@ -74,7 +74,7 @@ def test_a_mapping_in_set_is_one_value() -> None:
         ),
         ({"space.a": [1e-3, 1e-4]}, r"space.a: 0.001 is not a dimension. Write {choice: \[0.001, 0.0001\]}, or one of"),
         ({"space.a": 7}, r"space.a: 7 is not a dimension. Write {choice: \[7\]}, or one of uniform"),
-        ({"space.a": {"choice": "adamw"}}, r"space.a.choice: needs a list, such as \[adamw\]"),
+        ({"space.a": {"choice": {"adamw", "lion"}}}, "space.a.choice: needs a list"),
         ({"space.a": {"loguniform": [1, 2, 3]}}, r"space.a.loguniform: needs \[low, high\], not \[1, 2, 3\]"),
         ({"space.a": {"uniform": 3}}, r"space.a.uniform: needs \[low, high\], not 3"),
         ({"space.a": {"uniform": ["low", 1]}}, "space.a.uniform.0='low' is not valid"),

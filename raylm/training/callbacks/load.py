@@ -30,7 +30,9 @@ def load_callback(name: str) -> Callback:
         ) from error
 
 
-def add_callbacks(loaded: LoadedConfig[TrainConfig], callbacks: Sequence[Callback]) -> LoadedConfig[TrainConfig]:
+def add_callbacks(
+    loaded: LoadedConfig[TrainConfig], callbacks: Callback | Sequence[Callback]
+) -> LoadedConfig[TrainConfig]:
     """Appends the callbacks passed to `raylm.train(callbacks=…)` to `training.callbacks`.
 
     Raises:
@@ -41,5 +43,6 @@ def add_callbacks(loaded: LoadedConfig[TrainConfig], callbacks: Sequence[Callbac
     # A run's config.yaml has only the names of its objects, which these replace.
     names = loaded.config.training.callbacks
     loadable = [name for name in names if isinstance(name, ObjectName) or not is_object_name(name)]
-    overrides = {"training.callbacks": [*loadable, *callbacks]}
+    added: Sequence[object] = callbacks if isinstance(callbacks, list | tuple) else [callbacks]
+    overrides = {"training.callbacks": [*loadable, *added]}
     return replace(loaded, config=load_config(TrainConfig, loaded.config, overrides))

@@ -59,6 +59,7 @@ def test_a_list_of_dicts_is_rows_or_datasets(value: Any, num_objects: int) -> No
     ("value", "message"),
     [
         ([{"paht": "a.jsonl"}], r"unknown key data.train.0.paht. Did you mean path\?"),
+        ({"file": "a.jsonl"}, "unknown key data.train.file"),
         ([{"path": "chats", "wieght": 2}], r"Did you mean weight\?"),
         ([{"path": FRAME, "wieght": 2}], r"Did you mean weight\?"),
         ([{"path": "a.jsonl", "kind": "alpaca"}], "unknown key data.train.0.kind"),
@@ -77,7 +78,7 @@ def test_an_unknown_key_next_to_a_path_is_named_in_files_and_on_the_command_line
         load_with_objects(TrainConfig, BASE, [f"data.train=[{{path: '{path}', subset: x}}]"])
 
 
-@pytest.mark.parametrize("value", [FRAME, ROWS, ["a.jsonl", FRAME], {"path": FRAME}])
+@pytest.mark.parametrize("value", [FRAME, 2 * ROWS, ["a.jsonl", FRAME], {"path": FRAME}])
 def test_a_config_object_refuses_objects(value: Any) -> None:
     with pytest.raises(ValidationError, match=r"cannot hold a .* instead"):
         DataConfig(train=value)

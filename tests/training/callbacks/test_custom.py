@@ -120,7 +120,7 @@ def test_the_argument_callbacks_adds_to_the_setting() -> None:
     assert first == "a.py:B"
     assert load_callback(second) is callback
     stored = load_with_objects(TrainConfig, loaded.config, {"training.callbacks": [first, str(second)]})
-    _, again = add_callbacks(stored, [callback]).config.training.callbacks
+    _, again = add_callbacks(stored, callback).config.training.callbacks
     assert load_callback(again) is callback
     callback.lock = threading.Lock()  # type: ignore[attr-defined]
     with pytest.raises(ConfigError, match=r"StopOnLastRank cannot be sent to the workers: .*lock"):

@@ -1,0 +1,117 @@
+"""Every list setting takes a single value."""
+
+import json
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from raylm.config.base import BaseConfig
+from raylm.config.data import DataConfig, SourceConfig
+from raylm.config.evaluation import TaskFile
+from raylm.config.load import load_config
+from raylm.config.names import find_section_class
+from raylm.config.reference import COMMAND_CONFIGS, iter_settings
+from raylm.config.rollout import RolloutConfig
+from raylm.config.search_space import DimensionConfig
+from raylm.config.sweep import SweepConfig
+from raylm.config.train import TrainConfig
+from raylm.config.trainer import LoraConfig, TrainerConfig
+from raylm.errors import ConfigError
+
+RUN = {"model": "m", "data": "d"}
+NOT_ITEMS = ("num_workers", "num_replicas", "uniform", "loguniform", "integers", "log_integers", "environment")
+"""Ranges, and a setting whose single value is a class rather than one of its functions."""
+ITEMS = {
+    "EvaluateConfig.metrics": "nll",
+    "LoraConfig.trainable_token_indices": 0,
+    "MetricsConfig.report_to": "wandb",
+    "ServeConfig.models": {"model": "m"},
+    "TrainerConfig.profile_steps": 3,
+    "UiConfig.allowed_origins": "https://example.com",
+}
+"""A valid item of each list that doesn't take any text."""
+REQUIRED: dict[str, dict[str, Any]] = {
+    "ChatConfig": {"model": "m"},
+    "DataConfig": {"train": "d"},
+    "EvaluateConfig": RUN,
+    "GenerateConfig": RUN,
+    "JudgeConfig": {"model": "m"},
+    "ScoreConfig": RUN,
+    "ServeConfig": {"model": "m"},
+    "ServeConfig.models": {},
+    "TaskConfig": {"data": "d", "prompt": "Why?"},
+    "VocabularyConfig": {"model": "m", "output": "o", "corpus": "d", "size": 1},
+}
+
+
+def iter_lists(section: type[BaseConfig]) -> Iterator[tuple[type[BaseConfig], str]]:
+    """Yields the settings that the configuration reference calls lists, at any depth."""
+    types = {setting.key: setting.type for setting in iter_settings(section)}
+    for name, field in section.model_fields.items():
+        if "list of" in types[name] and name not in NOT_ITEMS:
+            yield section, name
+        if inner_section := find_section_class(field.annotation):
+            yield from iter_lists(inner_section)
+
+
+LISTS = {
+    f"{section.__name__}.{name}": (section, name)
+    for config_class in (*COMMAND_CONFIGS.values(), TaskFile)
+    for section, name in iter_lists(config_class)
+}
+
+
+@pytest.mark.parametrize("key", LISTS)
+def test_a_single_value_means_a_list_of_one(key: str) -> None:
+    section, name = LISTS[key]
+    item = ITEMS.get(key, "a")
+    required = REQUIRED.get(key, REQUIRED.get(section.__name__, {}))
+    expected = load_config(section, required, {name: [item]})
+    assert len(getattr(expected, name)) == 1
+    assert load_config(section, required, {name: item}) == expected
+    assert load_config(section, required, [f"{name}={json.dumps(item)}"]) == expected
+
+
+def test_the_table_finds_the_lists() -> None:
+    assert LISTS.keys() >= {*ITEMS, "LoraConfig.target_modules", "DimensionConfig.choice", "TaskConfig.stop"}
+
+
+class Callback:
+    def after_step(self) -> None:
+        pass
+
+
+def test_an_item_can_be_an_object() -> None:
+    source = SourceConfig(path="a")
+    assert DataConfig.model_validate({"train": source}).train == (source,)
+    assert DataConfig.model_validate({"train": Path("a")}).train == (source,)
+    assert len(TrainerConfig.model_validate({"callbacks": Callback()}).callbacks) == 1
+
+
+def test_other_values_keep_their_meaning() -> None:
+    assert LoraConfig(target_modules="all-linear").target_modules == "all-linear"
+    assert RolloutConfig(environment="a.py:B").environment == "a.py:B"
+    assert DimensionConfig(choice=None, uniform=(0, 1)).kind == "uniform"
+    assert load_config(DimensionConfig, {"choice": range(2)}).choice == (0, 1)
+    assert load_config(TrainConfig, RUN, ["num_workers=2"]).cluster.num_workers == 2
+
+
+@pytest.mark.parametrize(
+    ("override", "where"),
+    [
+        ("report_to=wandbb", "metrics.report_to"),
+        ("tags=null", "metrics.tags"),
+        ("profile_steps=0", "training.profile_steps"),
+    ],
+)
+def test_a_wrong_value_is_reported_as_it_was_written(override: str, where: str) -> None:
+    with pytest.raises(ConfigError) as caught:
+        load_config(TrainConfig, RUN, [override])
+    assert [fault.where for fault in caught.value.faults] == [where]
+
+
+def test_a_single_choice_can_stand_for_a_section() -> None:
+    config = load_config(SweepConfig, {"space": {"optimizer": {"choice": "lion"}}, "search": "grid"})
+    assert config.space["optimizer.name"][0].choice == ("lion",)
