@@ -27,13 +27,13 @@ ENGINE_NAMES = {
     **{name: f"engine.{name}" for name in ("trust_remote_code", "enforce_eager", *ENGINE_CAPACITY_KEYS)},
 }
 """Short names in commands that run vLLM. Its options keep their names, and those from training work too."""
-_DTYPES = {"bf16": "bfloat16", "fp16": "float16", "fp32": "float32"}
+DTYPES = {"bf16": "bfloat16", "fp16": "float16", "fp32": "float32"}
 _SECRET = re.compile(r"(?!max_|min_|num_).*(token(?!s|_id|iz)|secret|password|api.?key|authorization)", re.I)
 """Matches names of arguments whose values are probably secrets."""
 
 
 def _read_precision(value: ValueT) -> ValueT | str:
-    return _DTYPES.get(str(value), value)
+    return DTYPES.get(str(value), value)
 
 
 EngineDtype = Annotated[Literal["auto", "bfloat16", "float16", "float32"], BeforeValidator(_read_precision)]

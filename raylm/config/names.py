@@ -39,6 +39,12 @@ def is_setting(config_class: type[BaseConfig], name: str) -> bool:
     return _find_key(config_class, name) is not None
 
 
+def list_short_names(config_class: type[BaseConfig]) -> dict[str, str]:
+    """Returns the dotted key for each name that needs no section."""
+    names = _map_names_to_keys(config_class)
+    return {name: keys[0] for name, keys in names.items() if len(keys) == 1 and keys[0] != name}
+
+
 def flatten_sections(config_class: type[BaseConfig], settings: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
     """Returns nested sections as dotted keys. Mappings such as `optimizer.learning_rates` are values."""
     flat: dict[str, Any] = {}

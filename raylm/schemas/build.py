@@ -1,7 +1,7 @@
 """Builds the JSON Schemas in this folder from the configuration classes. tests/schemas/test_build.py writes the files.
 
-pydantic's own schema describes a validated configuration. A file can also have short forms and dotted keys, and can
-omit settings that the command line provides. The schemas do not check rules between settings.
+pydantic's own schema describes a validated configuration. A file can also have short names, short forms and dotted
+keys, and can omit settings that the command line provides. The schemas do not check rules between settings.
 """
 
 from collections.abc import Callable
@@ -11,12 +11,15 @@ from pydantic.json_schema import GenerateJsonSchema, JsonSchemaValue
 from pydantic_core import core_schema
 
 from raylm.config.base import BaseConfig
+from raylm.config.engine import DTYPES
 from raylm.config.evaluation import TaskFile
-from raylm.config.names import find_section
+from raylm.config.names import find_section, list_short_names, qualify_name
 from raylm.config.reference import COMMAND_CONFIGS
 from raylm.config.serving import ServeArgs
+from raylm.config.sweep import SweepConfig
 from raylm.config.train import TrainConfig
 from raylm.data.templates.presets import PRESETS, Preset
+from raylm.errors import ConfigError
 from raylm.serving.middleware.api_keys import ApiKeyEntry
 
 _DIALECT = "https://json-schema.org/draft/2020-12/schema"
@@ -54,6 +57,8 @@ _SHORT_FORMS: dict[str, Callable[[JsonSchemaValue], list[JsonSchemaValue]]] = {
     "_list_alternatives": _accept_one_dimension,
     "read_none": lambda limit: [limit, _NONE],
     "read_no_limits": lambda limits: [limits, _NONE],
+    "read_resume": lambda checkpoint: [checkpoint, {"type": "boolean"}],
+    "_read_precision": lambda dtype: [dtype, {"enum": list(DTYPES)}],
 }
 """Name of a validator that accepts a short form -> function from the schema of the long form to those of all forms."""
 
@@ -84,6 +89,8 @@ def _build_config_schema(config_class: type[BaseConfig]) -> JsonSchemaValue:
     schema = config_class.model_json_schema(schema_generator=_FileSchema)
     schema["description"] = schema["description"].partition("\n\n")[0]  # without the example in Python
     _add_dotted_keys(schema, config_class, schema.get("$defs", {}))
+    _add_main_settings(schema["properties"], config_class)
+    _add_short_names(schema["properties"], config_class)
     return schema
 
 
@@ -100,21 +107,50 @@ def _add_dotted_keys(schema: JsonSchemaValue, section: type[BaseConfig], definit
                 schema["properties"][f"{name}.{key}"] = {"$ref": f"#/$defs/{inner_section.__name__}/properties/{key}"}
 
 
+def _add_main_settings(settings: JsonSchemaValue, config_class: type[BaseConfig]) -> None:
+    """Lets a section at the top of a file have a plain value, as in `optimizer: lion`."""
+    for key, section in settings.items():
+        main_key = qualify_name(config_class, key, "")
+        if main_key != key:
+            # A mapping is the section itself, unless it has a path, as in `data: {path: FILE}`.
+            settings[key] = {"anyOf": [section, {**settings[main_key], "required": ["path"]}]}
+
+
+def _add_short_names(settings: JsonSchemaValue, config_class: type[BaseConfig]) -> None:
+    """Lets the top of a file leave out the sections before a unique name, as in `method` and `rope.factor`."""
+    keys = list(settings)
+    for name, key in list_short_names(config_class).items():
+        settings[name] = settings.get(key, {"description": f"Sets `{key}`."})  # vLLM's options have no schema
+        for inner_key in keys:
+            if inner_key.startswith(f"{key}."):
+                settings[name + inner_key.removeprefix(key)] = settings[inner_key]
+
+
 def _add_training_settings(sweep: JsonSchemaValue, train: JsonSchemaValue) -> None:
-    """Describes `base`, `set` and `space` of a sweep, which have the keys of a training."""
+    """Describes a training run's keys in a sweep: in `base`, `set` and `space`, and at the top of the file."""
     settings = sweep["properties"]
+    training = {key: {"$ref": f"train.json#/properties/{key}"} for key in train["properties"]}
+    settings |= {key: schema for key, schema in training.items() if _is_passed_on(key)}
     settings["base"]["anyOf"] = [_TEXT, {"$ref": "train.json"}]
-    settings["set"]["properties"] = {key: {"$ref": f"train.json#/properties/{key}"} for key in train["properties"]}
+    settings["set"]["properties"] = training
     sweep["$defs"]["Values"] = settings["space"].pop("additionalProperties")
     values = {"$ref": "#/$defs/Values"}
     nested_values = {"anyOf": [values, {"$ref": "#/$defs/Section"}]}
     sweep["$defs"]["Section"] = {"type": "object", "additionalProperties": nested_values}
-    sections = {key for key in train["properties"] if find_section(TrainConfig, key)}
-    settings["space"]["properties"] = {key: nested_values if key in sections else values for key in train["properties"]}
+    sections = {key for key in training if find_section(TrainConfig, qualify_name(TrainConfig, key))}
+    settings["space"]["properties"] = {key: nested_values if key in sections else values for key in training}
     # A longer key is inside a mapping, such as optimizer.kwargs.momentum.
     inner_key = r"^[^.]+\.[^.]+\."
     settings["space"] |= {"patternProperties": {inner_key: values}, "additionalProperties": False}
     settings["set"] |= {"patternProperties": {inner_key: {}}, "additionalProperties": False}
+
+
+def _is_passed_on(name: str) -> bool:
+    """Returns whether a sweep gives a name to its trials, rather than using it itself."""
+    try:
+        return qualify_name(SweepConfig, name).startswith("set.")
+    except ConfigError:  # it's ambiguous
+        return False
 
 
 def _build_template_schema() -> JsonSchemaValue:
@@ -126,7 +162,7 @@ def _build_template_schema() -> JsonSchemaValue:
 
 def _build_ray_serve_schema() -> JsonSchemaValue:
     """Returns the schema of a file for `serve deploy`. It checks only the `args` of raylm's applications."""
-    args = ServeArgs.model_json_schema(schema_generator=_FileSchema)
+    args = _build_config_schema(ServeArgs)
     definitions = args.pop("$defs")
     application = {
         "if": {"properties": {"import_path": {"const": "raylm.serving:build_app"}}},

@@ -76,7 +76,21 @@ def test_the_presets_and_the_application_of_kuberay_are_valid() -> None:
 
 RUN = "model: {path: m}\ndata.train: d.jsonl\n"
 SWEEP = "base: run.yaml\nbudget: {trials: 2}\n"
+SHORT = "model: org/m\ndata: examples/tickets.csv\neval_ratio: 0.1\noutput: runs/tickets\nmethod: lisa\nnum_epochs: 2\n"
 CASES = [
+    ("train", SHORT, "lisa", "liza"),
+    ("train", SHORT, "method", "metod"),
+    ("train", SHORT, "org/m", "[a, b]"),
+    ("train", SHORT, "num_epochs: 2", "num_epochs: two"),
+    ("train", SHORT + "optimizer: lion\nresume: true", "optimizer", "name"),
+    ("train", SHORT + "report_to: wandb\nwandb.entity: me\nnum_workers: 2", "entity", "entiti"),
+    ("train", SHORT + "rope: linear\nrope.factor: 2", "linear", "straight"),
+    ("train", "model: m\ndata: {path: hf://openai/gsm8k, config: main, split: train}", "split", "part"),
+    ("train", "model: m\ndata: [a.csv, b.csv]\ndeepspeed: {stage: 3}", "stage", "stag"),
+    ("sweep", "model: m\ndata: d.csv\nmethod: lora\ntrials: 2\nspace: {rank: {choice: [4, 8]}}", "lora", "lorra"),
+    ("sweep", SWEEP + "space: {learning_rate: suggested}\nnum_workers: 2", "workers: 2", "workers: [1, 2]"),
+    ("serve", "model: m\nspeculation: eagle3\nspeculation.model: d\nprecision: bf16", "eagle3", "eagle9"),
+    ("serve", "model: m\ntensor_parallel_size: 2\nmax_seq_len: 512", "512", "5"),
     ("train", RUN + "optimizer.learning_rate: 2e-4", "optimizer.learning_rate", "optimizer.learning_rat"),
     ("train", RUN + "training: {method: lora}", "lora", "lorra"),
     ("train", RUN + "data: {max_seq_len: 8}", "8", "7"),
@@ -113,6 +127,8 @@ def test_the_schema_agrees_with_raylm(kind: str, text: str, old: str, new: str, 
     ("kind", "text", "old", "new"),
     [
         ("sweep", "base: {training.max_steps: 3}", "3", "many"),
+        ("sweep", "base: {model: m, data: d, method: lora}", "lora", "lorra"),
+        ("sweep", "set: {method: lora}", "lora", "lorra"),
         ("sweep", "set: {training: {max_steps: 3}}", "max_steps", "steps"),
         ("sweep", "set: {training.max_steps: 3}", "max_steps", "steps"),
         ("sweep", "space: {lora.rank: {choice: [4]}}", "rank", "rang"),
