@@ -23,7 +23,7 @@ from typing import Any, NoReturn
 
 import raylm
 from raylm.cli import chat, data, evaluation, inference, runs, serving, training, ui, weights
-from raylm.cli.arguments import list_usual_settings, read_settings
+from raylm.cli.arguments import find_class, list_usual_settings, read_settings
 from raylm.cluster.launchers import check_launcher
 from raylm.errors import ErrorReport, UsageError, suggest_name
 from raylm.runs.error_reports import BUG, report_error
@@ -154,14 +154,17 @@ def parse(arguments: Sequence[str] | None = None) -> argparse.Namespace:
         parser.exit()
     if "config_class" not in options:
         return parser.parse_args(words)
+    is_bare = ["raylm", *words] == options.command.prog.split()
+    if is_bare and find_class(options.config_class).ARGUMENT == "model":  # `raylm ui` has a default folder
+        options.command.error("needs a model or a YAML file")
     if respelled := read_settings(options, rest, words[end + 1 :]):
         options.command.parse_args(respelled, options)
     return options
 
 
 class _Parser(argparse.ArgumentParser):
-    """Starts a command's help with an example, and ends it with its settings. Suggests the nearest command for an
-    unknown one, as argparse does from Python 3.14 on."""
+    """Adds a command's example to its help and usage errors, and its settings to its help. Suggests the nearest command
+    for an unknown one, as argparse does from Python 3.14 on."""
 
     def __init__(self, **options: Any) -> None:
         super().__init__(**options)
@@ -180,6 +183,8 @@ class _Parser(argparse.ArgumentParser):
     def error(self, message: str) -> NoReturn:
         problem = hide_arguments(message)
         print(f"{self.format_usage()}{self.prog}: error: {problem}", file=sys.stderr)
+        if self.get_default("run"):
+            print(f"example: {self.get_default('example')}", file=sys.stderr)
         raise SystemExit(2) from UsageError(self.prog, problem, f"See `{self.prog} --help`.")
 
     def _check_value(self, action: argparse.Action, value: str) -> None:

@@ -277,6 +277,18 @@ def test_without_a_command_the_help_is_printed(
     assert expected in capsys.readouterr().out
 
 
+def test_a_bare_command_prints_its_example_unless_it_needs_no_arguments(capsys: pytest.CaptureFixture[str]) -> None:
+    for command in iter_commands(entry._build_parser()):
+        words = command.prog.split()[1:]
+        if words in (["ui"], ["runs"], ["data", "templates"], ["optim", "list"]):
+            assert parse(words).run
+            continue
+        with pytest.raises(SystemExit, match="2"):
+            main(words)
+        assert command.get_default("example") in capsys.readouterr().err
+    assert parse(["deploy", "--status"]).status
+
+
 def test_each_help_starts_with_an_example() -> None:
     helps = {command.prog: command.format_help() for command in iter_commands(entry._build_parser())}
     assert all(text.startswith(f"example: {name}") for name, text in helps.items())

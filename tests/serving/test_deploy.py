@@ -108,7 +108,6 @@ def test_a_deployment_on_a_port_in_use_fails(ray_cluster: Any, served_model_dir:
 @pytest.mark.parametrize(
     ("words", "message"),
     [
-        ([], "model is missing"),
         (["port=1"], "model is missing"),
         (["--status", "model"], "can't be combined with this option"),
         (["--delete", "port=1"], "can't be combined with this option"),
