@@ -71,6 +71,8 @@ def test_a_command_own_options_can_be_spelled_as_settings() -> None:
         ("train M data=f", "method=full freeze=[a] training.method=lora training.freeze=[]", "method=lora"),
         ("train M data=f", "num_workers=[1,2] num_workers=[2,4]", "num_workers=[2,4]"),
         ("train M data=f", "target_modules=q,k target_modules=[v]", "target_modules=[q,k,v]"),
+        ("train M data=f", "--target_modules q --target_modules v", "target_modules=[q,v]"),
+        ("train M data=f", "--report_to wandb report_to=mlflow", "report_to=[wandb,mlflow]"),
         ("train M data=f", "target_modules=[q] target_modules=all-linear", "target_modules=all-linear"),
         ("train M data=f", "target_modules=[q] lora=null target_modules=[v]", "target_modules=[v]"),
         ("sweep M trials=1 space.learning_rate=suggested", "set.rewards=a rewards=b --rewards c", "rewards=[a,b,c]"),
@@ -273,6 +275,18 @@ def test_without_a_command_the_help_is_printed(
         main(words)
     assert end.value.code == 0
     assert expected in capsys.readouterr().out
+
+
+def test_a_bare_command_prints_its_example_unless_it_needs_no_arguments(capsys: pytest.CaptureFixture[str]) -> None:
+    for command in iter_commands(entry._build_parser()):
+        words = command.prog.split()[1:]
+        if words in (["ui"], ["runs"], ["data", "templates"], ["optim", "list"]):
+            assert parse(words).run
+            continue
+        with pytest.raises(SystemExit, match="2"):
+            main(words)
+        assert command.get_default("example") in capsys.readouterr().err
+    assert parse(["deploy", "--status"]).status
 
 
 def test_each_help_starts_with_an_example() -> None:
