@@ -50,7 +50,8 @@ HEADLINES = (
         better="lower",
         other="LMFlow",
         measured="This is the whole command's peak resident memory. LMFlow's number is its stored median from the "
-        "comparison above, so these sides don't alternate.",
+        "comparison above, so these sides don't alternate. The machine was slower this time, so don't compare the CPU "
+        "seconds in the details.",
         depends_on_cpu="partly",
         reason="raylm keeps rows whole, so its largest pass has 890 tokens to LMFlow's 641. On any device, it holds "
         "one copy of the logits, and its LoRA layers make fewer temporary tensors. That matters more on a CPU, where "
@@ -190,7 +191,8 @@ HEADLINES = (
         other="plain serving",
         measured="raylm serves [the example config](../serve/speculative.yaml) with its untuned draft model and then "
         "without it, so these sides don't alternate. Replies are greedy, and end after 40 tokens at most. The details "
-        "add four and eight requests at once, where raylm drafts fewer tokens on a CPU.",
+        "add four and eight requests at once, where raylm drafts fewer tokens on a CPU. This run was "
+        "noisy: an earlier one gave 1.53 for one request, with the same settings.",
         depends_on_cpu="partly",
         reason="The acceptance rate carries over to GPUs, but the cost of drafting and verifying doesn't.",
     ),
