@@ -66,7 +66,7 @@ class DatasetEstimate:
     @property
     def num_examples(self) -> int:
         """Estimated number of sequences, counting a conversation's turns as one."""
-        return round(self.scales @ self.table.count_examples())
+        return round(float(self.scales @ self.table.count_examples()))
 
     @property
     def exact(self) -> bool:
