@@ -182,9 +182,8 @@ class _Parser(argparse.ArgumentParser):
 
     def error(self, message: str) -> NoReturn:
         problem = hide_arguments(message)
-        print(f"{self.format_usage()}{self.prog}: error: {problem}", file=sys.stderr)
-        if self.get_default("run"):
-            print(f"example: {self.get_default('example')}", file=sys.stderr)
+        example = f"example: {self.get_default('example')}\n" if self.get_default("run") else ""
+        print(f"{self.format_usage()}{example}{self.prog}: error: {problem}", file=sys.stderr)
         raise SystemExit(2) from UsageError(self.prog, problem, f"See `{self.prog} --help`.")
 
     def _check_value(self, action: argparse.Action, value: str) -> None:
