@@ -16,7 +16,7 @@ _RUN = (
 
 
 def check_offloaded_run(model: Path, folder: Path, device: torch.device, settings: list[str], tolerance: float) -> None:
-    """Compares the losses of an offloaded run, and of its resumed second half, with those of a plain run on the GPU.
+    """Checks that an offloaded run and its resumed second half have the same losses as a plain run on the GPU.
     Every step clips its gradients."""
 
     def train(name: str, *layout: str, start_from: Path | None = None) -> list[float]:
