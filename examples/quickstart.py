@@ -36,7 +36,7 @@ def main() -> None:
     print("\n== 2/3 Comparing it with the base model on held-out questions", flush=True)
     compare()
 
-    print("\n== 3/3 Serving it (vLLM, Ray Serve)", flush=True)
+    print("\n== 3/3 Serving it (vLLM, Ray Serve), which takes about two minutes to start", flush=True)
     try:
         serve_and_ask("What is your name?")
     except MissingVllmError as error:

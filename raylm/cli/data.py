@@ -111,8 +111,8 @@ def _show_stats(options: Namespace) -> None:
     config, dataset = _open_data(options)
     with contextlib.redirect_stdout(sys.stderr):  # lm-evaluation-harness prints
         tasks = read_task_rows(config.evaluation) if config.evaluation else {}
-    with connect_when_needed(config.cluster.address), show_phases("tokenizing") as show_phase:
-        stats = compute_data_stats(dataset, tasks=tasks, address=config.cluster.address, show_phase=show_phase)
+    with connect_when_needed(config.cluster.address), show_phases("tokenizing") as show_progress:
+        stats = compute_data_stats(dataset, tasks=tasks, address=config.cluster.address, show_progress=show_progress)
     print(json.dumps(stats, ensure_ascii=False) if options.json else "\n".join(format_data_stats(stats)))
 
 

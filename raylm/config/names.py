@@ -18,6 +18,12 @@ from raylm.config.data import SourceConfig, find_object_type
 from raylm.config.migration import SETTING, find_advice
 from raylm.errors import ConfigError
 
+_CLEAR_WITHOUT_SECTION = (
+    *("model.", "data.", "run.", "training.", "cluster."),
+    *("objective.name", "optimizer.name", "optimizer.learning_rate", "schedule.name"),
+)
+"""Prefixes of the keys that advice shortens. Others need their section to be understood, such as `lora.rank`."""
+
 
 def qualify_name(config_class: type[BaseConfig], name: str, value: object = None) -> str:
     """Returns the dotted key that `name=value` sets, or the name itself if it's unknown.
@@ -43,6 +49,14 @@ def list_short_names(config_class: type[BaseConfig]) -> dict[str, str]:
     """Returns the dotted key for each name that needs no section."""
     names = _map_names_to_keys(config_class)
     return {name: keys[0] for name, keys in names.items() if len(keys) == 1 and keys[0] != name}
+
+
+@cache
+def list_advised_names(config_class: type[BaseConfig]) -> Mapping[str, str]:
+    """Returns the short name that advice uses for each dotted key that has one, such as `method` or `optimizer`."""
+    names = {key: name for name, key in list_short_names(config_class).items()}
+    names |= {qualify_name(config_class, section, ""): section for section in config_class.model_fields}
+    return {key: name for key, name in names.items() if key.startswith(_CLEAR_WITHOUT_SECTION)}
 
 
 def flatten_sections(config_class: type[BaseConfig], settings: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:

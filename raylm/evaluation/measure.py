@@ -23,7 +23,7 @@ from raylm.evaluation.results import Results, RowResult
 from raylm.evaluation.tasks import Question, SourceRow
 from raylm.inference.backends.protocol import Completion, Refusal, Request
 from raylm.inference.launch import make_actor_options, open_engine
-from raylm.inference.progress import ProgressLogger
+from raylm.inference.progress import show_rows
 from raylm.utils.formatting import format_count
 from raylm.utils.keys import compute_key
 
@@ -98,14 +98,14 @@ class Measurement:
             return
         with self._open_scorer() as score:
             for action, batches in phases.items():
+                if not batches:
+                    continue
                 num_rows = sum(len(rows) for _, rows in batches)
-                if num_rows:
-                    model = self._plan.model or self._candidate.name
-                    logger.info("%s %s with %s", action, format_count(num_rows, "row"), model)
-                progress = _RowProgress(num_rows)
-                for (job, _), lines in zip(batches, score([(job.task, rows) for job, rows in batches]), strict=True):
-                    self._scores[job].add({line["id"]: line for line in lines})
-                    progress.add(len(lines), sum(line.get("tokens", 0) for line in lines))
+                scored = score([(job.task, rows) for job, rows in batches])
+                with show_rows(action, num_rows, model=self._candidate.name) as progress:
+                    for (job, _), lines in zip(batches, scored, strict=True):
+                        self._scores[job].add({line["id"]: line for line in lines})
+                        progress.advance(len(lines), sum(line.get("tokens", 0) for line in lines))
 
     def _list_batches(self, *, is_sampled: bool) -> list[tuple[Job, Sequence[Question | SourceRow]]]:
         batches: list[tuple[Job, Sequence[Question | SourceRow]]] = []
@@ -167,9 +167,10 @@ def _generate(
     if not model.plan.in_process:
         require_ray()
     pending = list(requests.items())
-    with open_engine(model.plan, key_setting=model.key_setting) as engine:
-        logger.info("generating %s with %s", format_count(len(pending), "answer"), model.name)
-        progress = _RowProgress(len(pending))
+    with (
+        open_engine(model.plan, key_setting=model.key_setting) as engine,
+        show_rows("generating", len(pending), model=model.name) as progress,
+    ):
         for index, result in engine.generate(list(requests.values())):
             (entry, row, limit), request = pending[index]
             key = _identify(row, request, limit)
@@ -179,7 +180,7 @@ def _generate(
                 entry.add({_identify(row, request, None): replace(result, completion_tokens=length)})
             elif isinstance(result, Completion) or not model.plan.config.is_server:  # a server may accept it next time
                 entry.add({key: result})
-            progress.add(1, result.completion_tokens if isinstance(result, Completion) else 0)
+            progress.advance(1, result.completion_tokens if isinstance(result, Completion) else 0)
 
 
 def _look_up(entry: CacheEntry[Completion | Refusal], row: int, request: Request) -> Completion | Refusal | None:
@@ -193,16 +194,3 @@ def _look_up(entry: CacheEntry[Completion | Refusal], row: int, request: Request
 def _identify(row: int, request: Request, max_tokens: int | None) -> int:
     sampling = request.sampling.model_copy(update={"max_tokens": max_tokens})
     return int(compute_key(row, replace(request, sampling=sampling)), 16)
-
-
-class _RowProgress:
-    def __init__(self, num_rows: int) -> None:
-        self._logger = ProgressLogger(num_rows)
-        self._start_time = time.monotonic()
-        self._rows = 0
-        self._tokens = 0
-
-    def add(self, rows: int, tokens: int) -> None:
-        self._rows += rows
-        self._tokens += tokens
-        self._logger.update(self._rows, self._tokens, 0, time.monotonic() - self._start_time)

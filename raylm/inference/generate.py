@@ -51,7 +51,7 @@ from raylm.inference.plan import (
     complete_plans,
     locate_engine,
 )
-from raylm.inference.progress import ProgressLogger
+from raylm.inference.progress import show_rows
 from raylm.inference.reading import INHERITED_SETTINGS, read_like_run
 from raylm.inference.result_log import ResultLog
 from raylm.models.files.folder import resolve_model_folder
@@ -268,11 +268,12 @@ def _generate(job: CheckedGeneration, result_log: ResultLog) -> float | None:
     Raises errors that stop the engines, and DataError for a failed row if on_error=stop.
     """
     config = job.config
-    totals = result_log.totals
-    progress = ProgressLogger(None, rows=totals.rows, tokens=totals.tokens)
-    progress.start_counting(job.files, config.max_rows, num_prompts=len(config.prompts))
     generate_batches = _generate_on_ray_data if job.uses_ray_data else _generate_from_driver
-    with closing(generate_batches(job, result_log)) as batches:
+    with (
+        show_rows("generating", num_resumed=result_log.totals.rows) as progress,
+        closing(generate_batches(job, result_log)) as batches,
+    ):
+        progress.start_counting(job.files, config.max_rows, num_prompts=len(config.prompts))
         for batch in batches:
             if batch["fault"] and config.on_error == "stop":
                 location, problem = batch["fault"]
@@ -281,10 +282,10 @@ def _generate(job: CheckedGeneration, result_log: ResultLog) -> float | None:
                     problem,
                     "Set on_error=keep and resume=true to continue. Editing the input means starting over.",
                 )
-            result_log.add(batch)
-            if batch["rows"]:
-                progress.update(totals.rows, totals.tokens, sum(totals.failed.values()), batch["seconds"])
-    return progress.tokens_per_second(totals.tokens)
+            if result_log.add(batch) and batch["rows"]:
+                num_failed = sum(batch["failed"].values())
+                progress.advance(len(batch["rows"]), batch["tokens"], num_failed=num_failed, batch_s=batch["seconds"])
+    return progress.tokens_per_second
 
 
 def _generate_from_driver(job: CheckedGeneration, result_log: ResultLog) -> Generator[GeneratedBatch, None, None]:

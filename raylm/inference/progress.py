@@ -1,46 +1,52 @@
-"""Logs the progress of `generate` and `score` periodically."""
+"""Tracks the rows that `generate`, `score` and `evaluate` have finished, and estimates the time left."""
 
-import logging
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 
 from raylm.data.detection.resolve import SourceFile
+from raylm.runs.progress import show_phases
 from raylm.storage.filesystem import get_scheme, get_suffix
-
-logger = logging.getLogger(__name__)
+from raylm.utils.display import ProgressLine, ShowProgress
+from raylm.utils.formatting import format_speed
 
 _WARMUP_ROWS = 256
 """An engine works on this many rows at once, so the first results say little about the time that's left."""
 
 
-class ProgressLogger:
-    """Logs recent throughput and the time remaining, at most once every `interval_s` seconds."""
+@contextmanager
+def show_rows(action: str, num_rows: int | None = None, *, model: str = "", num_resumed: int = 0) -> Iterator["RowProgress"]:
+    """Shows the progress of an action such as `generating` until the block ends. See `RowProgress`."""
+    with show_phases(action) as show:
+        yield RowProgress(action, show, num_rows, model=model, num_resumed=num_resumed)
+
+
+class RowProgress:
+    """Counts finished rows, and passes each new count to a display."""
 
     def __init__(
-        self,
-        num_rows: int | None,
-        *,
-        rows: int = 0,
-        tokens: int = 0,
-        interval_s: float = 10.0,
-        clock: Callable[[], float] = time.monotonic,
+        self, action: str, show: ShowProgress, num_rows: int | None, *, model: str = "", num_resumed: int = 0
     ) -> None:
-        """Starts tracking progress from where earlier attempts left off.
+        """Shows that nothing is done yet.
 
         Args:
             num_rows: The total number of input rows, if known.
-            rows: The number of rows already finished.
-            tokens: The number of tokens already generated.
+            model: The name to show, for commands that run several models.
+            num_resumed: Rows that earlier attempts finished. They don't count toward the speed.
         """
         self.num_rows = num_rows
-        self._interval_s = interval_s
-        self._clock = clock
-        self._initial_rows = rows
-        self._initial_tokens = tokens
-        self._last: tuple[float, int, int] = (clock(), rows, tokens)
-        self._start_time: float | None = None
+        self._action = action
+        self._show = show
+        self._model = model
+        self._num_resumed = num_resumed
+        self._num_new = 0
+        self._num_tokens = 0
+        self._num_failed = 0
+        self._created = time.monotonic()
+        self._started: float | None = None
+        show(self._describe())
 
     def start_counting(self, files: Sequence[SourceFile], max_rows: int | None, *, num_prompts: int = 0) -> None:
         """Sets `num_rows` in the background, if every file can be counted quickly."""
@@ -53,59 +59,43 @@ class ProgressLogger:
                     return
                 total += num_rows
             self.num_rows = min(total, max_rows or total)
+            self._show(self._describe())
 
         threading.Thread(target=count, daemon=True).start()
 
-    def update(self, rows: int, tokens: int, failed: int, seconds: float) -> str | None:
-        """Returns the line it logged, or None.
+    def advance(self, num_rows: int, num_tokens: int, *, num_failed: int = 0, batch_s: float | None = None) -> None:
+        """Counts a finished batch.
 
         Args:
-            rows: Rows so far, including earlier attempts.
-            tokens: Tokens so far, counted the same way.
-            failed: Failed rows so far, counted the same way.
-            seconds: How long the latest batch took. The rates count from the first request, so they do not include the
-                time to load the engine.
+            num_failed: How many of its rows failed.
+            batch_s: How long it took. With this, the speed leaves out the time that the engine took to load.
         """
-        now = self._clock()
-        if self._start_time is None:
-            self._start_time = now - seconds
-            self._last = (self._start_time, self._initial_rows, self._initial_tokens)
-        last_time, last_rows, last_tokens = self._last
-        elapsed = now - last_time
-        if elapsed < self._interval_s or rows == self.num_rows:
-            return None
-        self._last = (now, rows, tokens)
-        rate = (rows - last_rows) / elapsed
-        of_total = f" of {self.num_rows}" if self.num_rows is not None else ""
-        parts = [f"{rows}{of_total} rows", f"{rate:.1f} rows/s", f"{(tokens - last_tokens) / elapsed:.0f} tokens/s"]
-        new_rows = rows - self._initial_rows
-        if self.num_rows and new_rows >= min(_WARMUP_ROWS, self.num_rows / 5):
-            overall_rate = new_rows / (now - self._start_time)
-            parts.append(f"about {_format_time_left(max(0, self.num_rows - rows) / overall_rate)} left")
-        if failed:
-            parts.append(f"{failed} failed")
-        line = ", ".join(parts)
-        logger.info("%s", line)
-        return line
+        if self._started is None:
+            self._started = self._created if batch_s is None else time.monotonic() - batch_s
+        self._num_new += num_rows
+        self._num_tokens += num_tokens
+        self._num_failed += num_failed
+        self._show(self._describe())
 
-    def tokens_per_second(self, tokens: int) -> float | None:
-        """Returns the throughput since the first request, or None if no batch has finished.
+    @property
+    def tokens_per_second(self) -> float | None:
+        """The throughput since the first request, or None if no batch has finished."""
+        return None if self._started is None else self._num_tokens / max(1e-9, time.monotonic() - self._started)
 
-        Args:
-            tokens: The total so far, including earlier attempts.
-        """
-        if self._start_time is None:
-            return None
-        return (tokens - self._initial_tokens) / max(1e-9, self._clock() - self._start_time)
-
-
-def _format_time_left(seconds: float) -> str:
-    """Formats a duration as `45 s`, `12 min` or `3.5 h`."""
-    if seconds < 90:
-        return f"{seconds:.0f} s"
-    if seconds < 5400:
-        return f"{seconds / 60:.0f} min"
-    return f"{seconds / 3600:.1f} h"
+    def _describe(self) -> ProgressLine:
+        num_done = self._num_resumed + self._num_new
+        details = [self._model] if self._model else []
+        if self._num_failed:
+            details.append(f"{self._num_failed:,} failed")
+        if speed := self.tokens_per_second:
+            details.append(format_speed(speed))
+        if not self.num_rows:
+            return ProgressLine(f"{self._action} {num_done:,}/? rows", "  ".join(details))
+        remaining_s = None
+        if self._started is not None and self._num_new >= min(_WARMUP_ROWS, self.num_rows / 5) and num_done < self.num_rows:
+            remaining_s = (self.num_rows - num_done) * (time.monotonic() - self._started) / self._num_new
+        label = f"{self._action} {num_done:,}/{self.num_rows:,} rows"
+        return ProgressLine(label, "  ".join(details), num_done / self.num_rows, remaining_s)
 
 
 def _count_rows_quickly(file: SourceFile) -> int | None:

@@ -129,16 +129,14 @@ class ResultLog:
         }
         return [file for file, rows in finished_rows.items() if rows != self._num_rows.get(file)]
 
-    def add(self, batch: ResultBatch) -> None:
-        """Stores a batch, so that it survives if the run is killed.
-
-        Skips a batch that Ray repeats.
+    def add(self, batch: ResultBatch) -> bool:
+        """Stores a batch, so that it survives if the run is killed. Returns False for a batch that Ray has repeated.
 
         Raises:
             DataError: The disk is full.
         """
         if batch["start"] in self._batch_index[batch["file"]]:
-            return
+            return False
         assert self._log is not None
         offset = self._log.seek(0, os.SEEK_END)
         try:
@@ -151,6 +149,7 @@ class ResultLog:
                 "Free up disk space, and try again.",
             ) from None
         self._index_batch(batch, offset)
+        return True
 
     def finish(self, files: Iterable[int]) -> None:
         """Writes the output. Raises RunDirError if rows are missing."""

@@ -41,7 +41,7 @@ from raylm.inference.batches import (
 from raylm.inference.fingerprint import fingerprint_inference
 from raylm.inference.launch import count_local_cpus, make_actor_options
 from raylm.inference.output import check_output, read_output_dataset
-from raylm.inference.progress import ProgressLogger
+from raylm.inference.progress import show_rows
 from raylm.inference.reading import read_like_run
 from raylm.inference.result_log import ResultLog
 from raylm.models.files.export_record import find_record
@@ -126,9 +126,6 @@ def _check_model(config: ScoreConfig) -> "ModelUse":
 
 
 def _score_all(config: ScoreConfig, use: "ModelUse", files: Sequence[SourceFile], result_log: ResultLog) -> None:
-    totals = result_log.totals
-    progress = ProgressLogger(None, rows=totals.rows, tokens=totals.prompt_tokens)
-    progress.start_counting(files, config.max_rows)
     config = config.model_copy(update={"template": make_yaml_absolute(config.template)})
     with connect_to_ray(config.cluster_address, num_cpus=count_local_cpus(config)):
         from ray.data import ActorPoolStrategy
@@ -143,11 +140,13 @@ def _score_all(config: ScoreConfig, use: "ModelUse", files: Sequence[SourceFile]
             model=config.model,
             remedy="Use more memory, and run the same command again to resume.",
         )
-        with closing(results):
+        with show_rows("scoring", num_resumed=result_log.totals.rows) as progress, closing(results):
+            progress.start_counting(files, config.max_rows)
             for batch in results:
-                result_log.add(batch)
-                if batch["rows"]:
-                    progress.update(totals.rows, totals.prompt_tokens, sum(totals.failed.values()), batch["seconds"])
+                if result_log.add(batch) and batch["rows"]:
+                    num_failed = sum(batch["failed"].values())
+                    num_tokens = batch["prompt_tokens"]
+                    progress.advance(len(batch["rows"]), num_tokens, num_failed=num_failed, batch_s=batch["seconds"])
 
 
 class ScoreStage:

@@ -1,4 +1,4 @@
-"""Shows the progress of a run or a sweep: updated in place in a terminal or notebook, otherwise as log lines.
+"""Shows the progress of long work: as bars in a terminal, in place in a notebook, and otherwise as log lines.
 
 Workers may be on other machines, so the progress of a run is read from its directory: events.jsonl and metrics.jsonl.
 """
@@ -10,10 +10,11 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from statistics import fmean
-from typing import Any, NamedTuple, Protocol, TextIO
+from typing import TYPE_CHECKING, Any, NamedTuple, TextIO
 
 from raylm.config.metrics import REWARD_SOURCE_METRIC
 from raylm.runs.metrics import (
@@ -29,16 +30,19 @@ from raylm.runs.metrics import (
 from raylm.runs.run_dir import RunDir
 from raylm.runs.worker_log import WorkerLog
 from raylm.utils.activity import listen_to_activity
-from raylm.utils.display import draw_in_notebook, is_notebook, shorten_paths
-from raylm.utils.formatting import format_duration
+from raylm.utils.display import ProgressLine, draw_in_notebook, is_notebook, shorten_paths
+from raylm.utils.formatting import format_duration, format_speed
 from raylm.utils.silence import reset_silence
+
+if TYPE_CHECKING:
+    from rich.console import Console, RenderableType
 
 logger = logging.getLogger(__name__)
 
 POLL_S = 0.5
 WAITING_INTERVAL_S = 25.0
 """How often a log gets a line during phases without steps, such as tokenizing."""
-_BAR_WIDTH = 10
+_BAR_WIDTH = 20
 _ROLLOUT_COLUMNS = {
     "tokens": "train/completions/mean_length",
     "cut off": "train/completions/clipped_ratio",
@@ -50,7 +54,7 @@ _RECENT_STEPS = 20
 
 
 class ProgressLines(NamedTuple):
-    """The lines to show. A log gets them at once if `phase` has changed, and has it as an attribute of its records.
+    """The lines to show. A log gets them at once if `phase` has changed.
 
     Attributes:
         interval_s: How often a log gets them within this phase, if not as often as in other phases.
@@ -58,7 +62,7 @@ class ProgressLines(NamedTuple):
     """
 
     phase: str
-    lines: Sequence[str]
+    lines: Sequence[ProgressLine]
     interval_s: float | None = None
     is_repeat: bool = False
 
@@ -87,7 +91,7 @@ def show_progress(
             is_last = stop.wait(POLL_S)
             phase, lines, phase_interval_s, is_repeat = get_lines()
             show = draw or partial(log, phase, phase_interval_s or interval_s, is_repeat)
-            show([shorten_paths(line) for line in lines], is_last)
+            show(list(map(_shorten_paths, lines)), is_last)
             if is_last:
                 return
 
@@ -101,33 +105,37 @@ def show_progress(
         thread.join()
 
 
-class ShowPhase(Protocol):
-    """Sets the phase to show. A change in its `detail` alone doesn't add a line to a log."""
-
-    def __call__(self, name: str, /, detail: str = "") -> None: ...
-
-
 @contextmanager
-def show_phases(first: str) -> Iterator[ShowPhase]:
-    """Shows the current phase and the elapsed time until the block ends. Yields a function that sets the next phase."""
+def show_phases(first: str) -> Iterator[Callable[[str | ProgressLine], None]]:
+    """Shows the current phase and the elapsed time until the block ends.
+
+    Yields a function that takes the next phase's name, or the current phase's progress. A log gets a new phase at once,
+    but its progress only now and then.
+    """
     phase = first
-    label = first
+    line = ProgressLine(first)
+    activity = ""
     began = time.monotonic()
 
-    def begin(name: str, detail: str = "") -> None:
-        nonlocal phase, label
-        label = f"{name} {detail}".rstrip()
-        phase = name
+    def show(news: str | ProgressLine) -> None:
+        nonlocal phase, line, activity
+        activity = ""
+        if isinstance(news, str):
+            phase = news
+            line = ProgressLine(news)
+        else:
+            line = news
 
     def show_activity(text: str) -> None:
-        nonlocal label
-        label = text or phase
+        nonlocal activity
+        activity = text
 
     def read_lines() -> ProgressLines:
-        return ProgressLines(phase, [f"{label}  {format_duration(time.monotonic() - began)} elapsed"])
+        shown = ProgressLine(activity) if activity else line
+        return ProgressLines(phase, [_add_elapsed(shown, time.monotonic() - began)])
 
     with show_progress(read_lines, interval_s=WAITING_INTERVAL_S), listen_to_activity(show_activity):
-        yield begin
+        yield show
 
 
 def watch_run(run_dir: Path, stream: TextIO | None = None) -> AbstractContextManager[None]:
@@ -147,18 +155,22 @@ def watch_export(run_dir: Path) -> AbstractContextManager[None]:
         for event in events.read():
             worker_log.show(event)
             percent = event.get(EXPORT_PERCENT, percent)
-        line = f"{_format_export(percent)}  {format_duration(time.monotonic() - began)} elapsed"
+        line = _add_elapsed(_describe_export(percent), time.monotonic() - began)
         return ProgressLines(f"{Phase.EXPORTING} {percent - percent % 10}%", [line])
 
     return show_progress(read_lines)
 
 
-def _format_export(percent: int) -> str:
-    return f"{Phase.EXPORTING}  {_format_bar(percent, 100)} {percent}%"
+def _describe_export(percent: int) -> ProgressLine:
+    return ProgressLine(f"{Phase.EXPORTING} {percent}%", done_ratio=percent / 100)
 
 
-def _format_bar(done: int, total: int) -> str:
-    return f"[{'#' * (done * _BAR_WIDTH // total):-<{_BAR_WIDTH}}]"
+def _add_elapsed(line: ProgressLine, elapsed_s: float) -> ProgressLine:
+    return replace(line, details=f"{line.details}  {format_duration(elapsed_s)} elapsed".lstrip())
+
+
+def _shorten_paths(line: ProgressLine) -> ProgressLine:
+    return replace(line, label=shorten_paths(line.label), details=shorten_paths(line.details))
 
 
 class RunProgress:
@@ -174,8 +186,7 @@ class RunProgress:
         self._started = time.monotonic()
         self._ended: float | None = None
         self._phase: str = Phase.STARTING
-        self._label: str = self._phase
-        self._export_percent = 0
+        self._line = ProgressLine(self._phase)
         self._num_steps = 0
         self._model = ""
         self._takes_steps = False
@@ -195,11 +206,12 @@ class RunProgress:
         for event in [*self._start.read(), *self._events.read()]:
             if "info" not in event or not self._is_trial:
                 self._worker_log.show(event)
-            self._export_percent = event.get(EXPORT_PERCENT, self._export_percent)
             if "phase" in event:
                 self._begin_phase(event)
+            elif EXPORT_PERCENT in event:
+                self._line = _describe_export(event[EXPORT_PERCENT])
             elif ACTIVITY in event:
-                self._label = event[ACTIVITY] or self._phase
+                self._line = ProgressLine(event[ACTIVITY] or self._phase)
         for line in metrics:
             if "train/reward" in line:
                 self._rollout_metrics = line
@@ -207,12 +219,11 @@ class RunProgress:
                 self._add_step(line)
             if self._is_new(line, "eval/loss") and not self._is_trial:
                 _log_evaluation(line)
-        return self._format_progress()
+        return self._describe_progress()
 
     def _begin_phase(self, event: dict[str, Any]) -> None:
         self._phase = event["phase"]
-        self._label = describe_phase(event)
-        self._export_percent = 0
+        self._line = ProgressLine(describe_phase(event), "", event.get("done_ratio"), event.get("remaining_s"))
         self._num_steps = event.get("num_steps", self._num_steps)
         self._takes_steps = event.get("step", self._num_steps) < self._num_steps
         self._model = event.get("model") or ""
@@ -231,16 +242,16 @@ class RunProgress:
         self._has_tenth_ended = step * _NUM_LOSS_LINES // total > self._previous_step * _NUM_LOSS_LINES // total
         self._previous_step = step
         if self._has_tenth_ended and not self._is_trial:
-            logger.info("%s", _format_steps(self._recent, total))
+            logger.info("%s", _describe_steps(self._recent, total))
 
-    def _format_progress(self) -> ProgressLines:
+    def _describe_progress(self) -> ProgressLines:
         if not (self._recent and self._takes_steps):
-            phase = _format_export(self._export_percent) if self._phase == Phase.EXPORTING else self._label
-            elapsed = format_duration((self._ended or time.monotonic()) - self._started)
-            model = f"  model: {self._model}" if self._model else ""
-            return ProgressLines(self._phase, [f"{phase}  {elapsed} elapsed{model}"], WAITING_INTERVAL_S)
-        activity = "" if self._phase == Phase.TRAINING else self._label
-        line = _format_steps(self._recent[-_RECENT_STEPS:], self._num_steps, activity)
+            line = _add_elapsed(self._line, (self._ended or time.monotonic()) - self._started)
+            if self._model:
+                line = replace(line, details=f"{line.details}  model: {self._model}")
+            return ProgressLines(self._phase, [line], WAITING_INTERVAL_S)
+        activity = "" if self._phase == Phase.TRAINING else self._line.label
+        line = _describe_steps(self._recent[-_RECENT_STEPS:], self._num_steps, activity)
         return ProgressLines("steps", [line], is_repeat=self._has_tenth_ended)
 
     def _is_new(self, line: dict[str, Any], loss: str) -> bool:
@@ -250,17 +261,20 @@ class RunProgress:
         return True
 
 
-def _format_steps(lines: Sequence[JsonLine], total: int, activity: str = "") -> str:
-    """Formats the progress after these steps, with their means. An activity between steps replaces the speed."""
+def _describe_steps(lines: Sequence[JsonLine], total: int, activity: str = "") -> ProgressLine:
+    """Returns the progress after these steps, with their means. An activity between steps replaces the speed."""
     step = lines[-1]["step"]
-    left_s = max(0, total - step) * fmean(line["train/step_s"] for line in lines)
-    parts = [f"step {step:{len(str(total))}}/{total}", _format_bar(step, total), *_format_means(lines)]
-    parts.append(f"{format_duration(left_s)} left")
+    parts = _format_means(lines)
     if activity:
         parts.append(f"({activity})")
     elif speed := lines[-1].get("train/tokens_per_second"):
-        parts.append(f"{speed:,.0f} tokens/s" if speed >= 10 else f"{speed:.2g} tokens/s")
-    return "  ".join(parts + _format_rollout_means(lines))
+        parts.append(format_speed(speed))
+    return ProgressLine(
+        label=f"step {step:{len(str(total))}}/{total}",
+        details="  ".join(parts + _format_rollout_means(lines)),
+        done_ratio=step / total,
+        remaining_s=max(0, total - step) * fmean(line["train/step_s"] for line in lines),
+    )
 
 
 def _format_means(lines: Sequence[JsonLine]) -> list[str]:
@@ -293,29 +307,49 @@ def _format_values(values: dict[str, float | None]) -> list[str]:
     return [f"{name} {value:.4g}" for name, value in values.items() if value is not None]
 
 
-def _draw_on(terminal: TextIO) -> Callable[[Sequence[str], bool], None]:
-    from rich.console import Console
+def _draw_on(terminal: TextIO) -> Callable[[Sequence[ProgressLine], bool], None]:
+    from rich.console import Console, Group
     from rich.live import Live
-    from rich.text import Text
 
     live = Live(console=Console(file=terminal), auto_refresh=False)
     live.start()
 
-    def show(lines: Sequence[str], is_last: bool) -> None:
-        live.update(Text("\n".join(lines), no_wrap=True, overflow="ellipsis"), refresh=True)
+    def show(lines: Sequence[ProgressLine], is_last: bool) -> None:
+        live.update(Group(*(_render(line, live.console) for line in lines)), refresh=True)
         if is_last:
             live.stop()
 
     return show
 
 
-def _log_at_intervals() -> Callable[[str, float, bool, Sequence[str], bool], None]:
+def _render(line: ProgressLine, console: "Console") -> "RenderableType":
+    """Returns one row of the terminal. rich can't estimate the time left itself, since runs resume and rows are cached."""
+    from rich.progress import BarColumn, Progress, TextColumn
+    from rich.table import Column
+    from rich.text import Text
+
+    if line.done_ratio is None:
+        return Text(str(line), no_wrap=True, overflow="ellipsis")
+    progress = Progress(
+        TextColumn("{task.description}", markup=False),
+        BarColumn(_BAR_WIDTH),
+        TextColumn("{task.fields[time_left]}", style="progress.remaining"),
+        TextColumn("{task.fields[details]}", markup=False, table_column=Column(no_wrap=True, ratio=1)),
+        console=console,
+        expand=True,
+    )
+    task = progress.add_task(line.label, total=1, time_left=line.time_left, details=line.details)
+    progress.update(task, completed=line.done_ratio)
+    return progress
+
+
+def _log_at_intervals() -> Callable[[str, float, bool, Sequence[ProgressLine], bool], None]:
     logged_at = time.monotonic()
     logged_phase = ""
-    logged: Sequence[str] = ()
+    logged: Sequence[ProgressLine] = ()
     was_repeat = False
 
-    def show(phase: str, interval_s: float, is_repeat: bool, lines: Sequence[str], is_last: bool) -> None:
+    def show(phase: str, interval_s: float, is_repeat: bool, lines: Sequence[ProgressLine], is_last: bool) -> None:
         nonlocal logged_at, logged_phase, logged, was_repeat
         if is_repeat and not was_repeat:
             logged_at = time.monotonic()
@@ -326,7 +360,7 @@ def _log_at_intervals() -> Callable[[str, float, bool, Sequence[str], bool], Non
             logged_phase = phase
             logged = lines
             for line in lines:
-                logger.info("%s", line, extra={"phase": phase})
+                logger.info("%s", line, extra={"label": line.label})
 
     return show
 

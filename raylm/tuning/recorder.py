@@ -2,6 +2,7 @@
 
 import logging
 import time
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -24,6 +25,7 @@ from raylm.tuning.space import Settings, format_settings
 from raylm.tuning.trainable import TrialFailedError
 from raylm.tuning.trial_configs import TrialConfigs
 from raylm.tuning.trials import Trial, TuneResult, find_best, read_trials, write_trial
+from raylm.utils.display import ProgressLine
 
 logger = logging.getLogger(__name__)
 
@@ -192,15 +194,35 @@ class TrialRecorder(JsonLoggerCallback):
         # If the trial's actor never started, the reason is only in Tune's error file.
         return self._reasons.pop(trial, "") or last_line(Path(trial.error_file).read_text())
 
-    def format_progress(self) -> ProgressLines:
+    def describe_progress(self) -> ProgressLines:
         """Returns the sweep's progress, and a line for each running trial."""
         trials = list(self.trials.values())
-        summary = f"{sum(trial.has_ended for trial in trials)}/{self._num_trials or '?'} trials done"
+        label = f"{sum(trial.has_ended for trial in trials)}/{self._num_trials or '?'} trials done"
+        details = ""
         if best := find_best(trials, self.configs.metric, self.configs.config.mode):
             trial, report = best
-            summary += f"  best {self.configs.metric} {report.value:.4g} (trial {trial.number}, step {report.step})"
-        lines = [f"trial {number}  {run.read_lines().lines[0]}" for number, run in sorted(self._running.items())]
-        return ProgressLines("trials", [summary, *lines])
+            details = f"best {self.configs.metric} {report.value:.4g} (trial {trial.number}, step {report.step})"
+        lines = [ProgressLine(label, details, *self._estimate_progress(trials))]
+        for number, run in sorted(self._running.items()):
+            (line,) = run.read_lines().lines
+            lines.append(replace(line, label=f"trial {number}  {line.label}"))
+        return ProgressLines("trials", lines)
+
+    def _estimate_progress(self, trials: list[Trial]) -> tuple[float, float | None]:
+        """Returns the share that's done and the seconds left, going by whichever limit the sweep will reach first."""
+        budget = self.configs.config.budget
+        elapsed_s = time.monotonic() - self._started
+        measurements = []  # a share of a limit, and when it was reached
+        if budget.time_s:
+            measurements.append((elapsed_s / budget.time_s, elapsed_s))
+        if budget.tokens and trials:
+            num_tokens = sum(trial.last.tokens for trial in trials)
+            measurements.append((num_tokens / budget.tokens, max(trial.sweep_s for trial in trials)))
+        if self._num_trials and (ends_s := [trial.sweep_s for trial in trials if trial.has_ended]):
+            measurements.append((len(ends_s) / self._num_trials, max(ends_s)))
+        done_ratio = max((ratio for ratio, _ in measurements), default=0.0)
+        total_s = min((reached_s / ratio for ratio, reached_s in measurements if ratio), default=0.0)
+        return done_ratio, total_s - elapsed_s if total_s > elapsed_s else None
 
     def close(self) -> None:
         """Waits for the trackers, and frees the workers of trials that Tune has killed."""

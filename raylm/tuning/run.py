@@ -278,7 +278,7 @@ def _run(
             with (
                 closing(recorder),
                 on_first_signal(recorder.interrupt) as stop,
-                show_progress(recorder.format_progress),
+                show_progress(recorder.describe_progress),
             ):
                 run_on_tune(recorder, data, resources, machines, concurrency)
         except Exception:  # a user's searcher or scheduler can raise anything; save the results so far first

@@ -9,14 +9,40 @@ import sys
 from collections.abc import Callable, Sequence
 from typing import Any, ClassVar
 
-from raylm.utils.formatting import align_columns, unwrap_labeled
+from raylm.utils.formatting import align_columns, format_duration, unwrap_labeled
 
 details = logging.getLogger("raylm.details")
 """For messages that need no attention. During a run, they only go to its events.jsonl (runs/worker_log.py)."""
 _NOTEBOOK_LOGS: list[list[str]] = []
 """The log lines above each progress display that is still being updated in a notebook."""
-ShowProgress = Callable[[str], None]
-"""Displays a text such as `20,000 of 180,000 rows, 1:12 left`."""
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class ProgressLine:
+    """How far some work has come. A terminal draws it as a bar (runs/progress.py), and a log gets it as text.
+
+    Attributes:
+        label: The work and its count, such as `step 3/8`.
+        details: Anything else worth knowing, such as the loss. A narrow terminal cuts this off first.
+        done_ratio: From 0 to 1, or None for work of unknown length, which gets no bar.
+        remaining_s: The estimated time left, if there's an estimate yet.
+    """
+
+    label: str
+    details: str = ""
+    done_ratio: float | None = None
+    remaining_s: float | None = None
+
+    @property
+    def time_left(self) -> str:
+        """Such as `1:12 left`, or empty."""
+        return "" if self.remaining_s is None else f"{format_duration(self.remaining_s)} left"
+
+    def __str__(self) -> str:
+        return "  ".join(filter(None, (self.label, self.details, self.time_left)))
+
+
+ShowProgress = Callable[[ProgressLine], None]
 
 
 class ReadableResult:
@@ -114,7 +140,7 @@ def is_notebook() -> bool:
     return ipython is not None and hasattr(ipython.get_ipython(), "kernel")
 
 
-def draw_in_notebook() -> Callable[[Sequence[str], bool], None]:
+def draw_in_notebook() -> Callable[[Sequence[ProgressLine], bool], None]:
     """Adds an output to the current cell. Returns a function that replaces its lines, even from another thread.
 
     Until the last call, raylm's log goes above these lines. Printed, it would appear below them.
@@ -126,13 +152,13 @@ def draw_in_notebook() -> Callable[[Sequence[str], bool], None]:
     logged: list[str] = []
     _NOTEBOOK_LOGS.append(logged)
 
-    def show(lines: Sequence[str], is_last: bool) -> None:
+    def show(lines: Sequence[ProgressLine], is_last: bool) -> None:
         nonlocal shown
         if is_last:
             _NOTEBOOK_LOGS[:] = [other for other in _NOTEBOOK_LOGS if other is not logged]
-        lines = [*logged, *lines]
-        if lines != shown:
-            output.update({"text/plain": "\n".join(lines)}, raw=True)
-            shown = lines
+        texts = [*logged, *map(str, lines)]
+        if texts != shown:
+            output.update({"text/plain": "\n".join(texts)}, raw=True)
+            shown = texts
 
     return show

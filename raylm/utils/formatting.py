@@ -45,6 +45,11 @@ def format_duration(seconds: float) -> str:
     return f"{minutes}:{whole_seconds:02}"
 
 
+def format_speed(tokens_per_second: float) -> str:
+    """Returns a throughput as `12,346 tokens/s` or `0.33 tokens/s`."""
+    return f"{tokens_per_second:,.0f} tokens/s" if tokens_per_second >= 10 else f"{tokens_per_second:.2g} tokens/s"
+
+
 def align_columns(rows: Sequence[Sequence[str]]) -> list[str]:
     """Returns the rows of a table as lines of text with aligned columns."""
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]

@@ -22,7 +22,6 @@ from raylm.data.tokenization.prompt_encoder import PromptEncoder
 from raylm.engines.vllm_engine import make_sampling_params
 from raylm.errors import ConfigError
 from raylm.inference.batches import decode_batches, read_file_batches, split_into_batches
-from raylm.inference.progress import ProgressLogger
 from raylm.models.tokenizer import load_tokenizer
 from raylm.utils.seeds import derive_seed
 from tests.data.support import bare, rows_of, table_of
@@ -266,25 +265,6 @@ def test_seeds_depend_on_the_row_alone_and_leave_room_for_n() -> None:
     assert derive_seed(1, "a") == derive_seed(1, "a")
     assert len({derive_seed(seed, key) for seed in range(3) for key in range(1000)}) == 3000
     assert all(0 <= derive_seed(0, key) < 2**62 for key in range(1000))
-
-
-def test_progress_speaks_now_and_then_and_knows_what_is_left() -> None:
-    now = [0.0]
-    progress = ProgressLogger(100, rows=40, interval_s=10, clock=lambda: now[0])
-    assert progress.tokens_per_second(0) is None
-    now[0] = 60.0  # the engine was ready at 55
-    assert progress.update(50, 500, 0, 5.0) is None
-    now[0] = 64.0
-    assert progress.update(60, 900, 0, 4.0) is None
-    now[0] = 65.0
-    assert progress.update(60, 1000, 3, 4.0) == ("60 of 100 rows, 2.0 rows/s, 100 tokens/s, about 20 s left, 3 failed")
-    now[0] = 75.0
-    assert progress.tokens_per_second(2000) == 100.0
-
-
-@pytest.mark.parametrize(("total", "done", "has_estimate"), [(100, 1, False), (100, 20, True), (10**6, 256, True)])
-def test_the_first_rows_give_no_time_estimate(total: int, done: int, has_estimate: bool) -> None:
-    assert ("left" in ProgressLogger(total).update(done, 10, 0, 40.0)) == has_estimate
 
 
 def test_max_rows_counts_over_files_whatever_is_done(tmp_path: Path) -> None:

@@ -183,7 +183,7 @@ def test_train_zero3_runs_as_a_job(submit: Submit, tiny_model_dir: Path, tmp_pat
     windows = re.findall(r"tokens +(.+) tokenized by Ray Data", job.stdout)
     assert windows == ["3 windows, the first", "window 2 of 3", "window 3 of 3"], job.stdout
     assert json.loads((run_dir / "data.json").read_text())["used"] == 340
-    assert re.search(r"workers +2 on CPU, \w+, strategy deepspeed", job.stdout), job.stdout
+    assert re.search(r"workers +2 on CPU, \w+, DeepSpeed ZeRO-3", job.stdout), job.stdout
     config = load_config(TrainConfig, run_dir / "config.yaml")
     assert (config.training.method, config.deepspeed.stage) == ("full", 3)
     assert (run_dir / "export/model.safetensors").is_file()
@@ -313,12 +313,12 @@ def test_train_runs_as_a_job(
     assert [line["step"] for line in read_metrics(run_dir) if "train/loss" in line] == [1, 2, 3, 4]
     assert (run_dir / "export" / "model.safetensors").is_file()
 
-    assert re.search(r"workers +1 on CPU, \w+, strategy single\n", job.stdout), job.stdout
+    assert re.search(r"workers +1 on CPU, \w+\n", job.stdout), job.stdout
     assert f"output          {run_dir}\n" in job.stdout
     assert "runs in         Ray Train, 1 worker on 1 node" in job.stdout
     assert "attention implementation: segments" in (run_dir / "events.jsonl").read_text()
     assert "attention implementation" not in job.stdout
-    assert re.search(r"^[\d-]{10} [\d:]{8} INFO step 4/4  \[#+\]  loss \S+  0:00 left", job.stdout, re.MULTILINE)
+    assert re.search(r"^[\d-]{10} [\d:]{8} INFO step 4/4  loss \S+  .*0:00 left", job.stdout, re.MULTILINE)
     assert "starting a local Ray" not in job.stdout
     assert "core_worker.cc" not in job.stdout
 

@@ -17,7 +17,7 @@ from raylm.evaluation.cache import CacheEntry, compute_model_key
 from raylm.evaluation.candidates import limit_answers
 from raylm.evaluation.generative import build_requests
 from raylm.evaluation.jobs import add_digests, read_dataset_jobs
-from raylm.inference.progress import ProgressLogger
+from raylm.inference.progress import show_rows
 from tests.data.support import chat, write_rows
 from tests.support.tiny_model import build_tiny_model
 
@@ -146,8 +146,8 @@ def test_cached_completions_get_new_rewards(
 def test_rows_with_samples_are_timed_separately(
     tiny_model_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    progress = Mock(wraps=ProgressLogger)
-    monkeypatch.setattr("raylm.evaluation.measure.ProgressLogger", progress)
+    progress = Mock(wraps=show_rows)
+    monkeypatch.setattr("raylm.evaluation.measure.show_rows", progress)
     data = write_rows(tmp_path / "rows.jsonl", [{"prompt": f"{number}?", "response": "a"} for number in range(5)])
     raylm.evaluate(tiny_model_dir, data=data, metrics="nll", sample_completions=2, output=tmp_path / "evals")
-    assert [call.args for call in progress.call_args_list] == [(3,), (2,)]
+    assert [call.args for call in progress.call_args_list] == [("scoring", 3), ("scoring and sampling", 2)]

@@ -11,8 +11,8 @@ import pytest
 from raylm.runs.metrics import MetricsWriter, describe_phase, read_events, read_metrics, read_metrics_dataframe
 from raylm.runs.progress import ProgressLines, RunProgress, show_phases, show_progress, watch_run
 from raylm.runs.worker_log import WorkerLog, log_to_events
-from raylm.utils.activity import track
-from raylm.utils.display import details
+from raylm.utils.activity import report_activity, track
+from raylm.utils.display import ProgressLine, details
 from tests.support.terminal import Terminal, check_log_stands_above
 
 STEP = {"train/loss": 1.8734, "train/step_s": 2.0}
@@ -23,6 +23,7 @@ def instant(monkeypatch: pytest.MonkeyPatch) -> None:
     """No time passes within a block, so progress is only shown at its end."""
     monkeypatch.setattr("raylm.runs.progress.POLL_S", 600)
     monkeypatch.setattr("raylm.runs.progress.time", SimpleNamespace(monotonic=lambda: 1.0))
+    monkeypatch.setenv("NO_COLOR", "1")  # leaves out the unfinished part of a bar
 
 
 def write_lines(path: Path, *lines: dict[str, Any]) -> None:
@@ -36,7 +37,19 @@ def test_a_terminal_shows_step_loss_and_time_left_in_one_line(tmp_path: Path) ->
     with watch_run(tmp_path, terminal):
         write_lines(tmp_path / "events.jsonl", {"phase": "training", "step": 0, "num_steps": 8, "workers": 1})
         write_lines(tmp_path / "metrics.jsonl", {"step": 3, **STEP, "train/tokens_per_second": 12345.6})
-    assert "step 3/8  [###-------]  loss 1.873  0:10 left  12,346 tokens/s" in terminal.getvalue()
+    assert re.fullmatch(r"step 3/8 ━{7}\S? +0:10 left loss 1.873  12,346 tokens/s *", terminal.read_screen()[-1])
+
+
+@pytest.mark.usefixtures("instant")
+def test_a_narrow_terminal_cuts_off_the_details_and_reads_no_markup(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("COLUMNS", "60")
+    terminal = Terminal()
+    lines = [ProgressLine("[b] 1/2", "[/red] " * 20, done_ratio=0.5, remaining_s=61), ProgressLine("trial 1  starting")]
+    with show_progress(lambda: ProgressLines("trials", lines), terminal):
+        pass
+    bar, text = terminal.read_screen()[-2:]
+    assert re.fullmatch(r"\[b] 1/2 ━{10} +1:01 left \[/red] .*…", bar)
+    assert (len(bar), text) == (60, "trial 1  starting")
 
 
 def test_after_the_last_step_the_line_names_the_phase_and_then_the_model(
@@ -73,7 +86,7 @@ def test_each_tenth_of_a_run_leaves_a_line_with_its_mean_loss(
         steps = range(interval, 41, interval)
         write_lines(tmp_path / "metrics.jsonl", *({"step": step, **STEP, "train/loss": step} for step in steps))
     for message, (step, loss) in zip(caplog.messages, expected, strict=True):
-        assert re.fullmatch(rf"step {step:2}/40  \[#+-*\]  loss {loss}  \S+ left", message)
+        assert re.fullmatch(rf"step {step:2}/40  loss {loss}  \S+ left", message)
 
 
 def test_details_only_go_to_the_log_of_a_run(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
@@ -94,7 +107,7 @@ def test_the_export_has_a_progress_bar(tmp_path: Path) -> None:
         write_lines(tmp_path / "events.jsonl", {"phase": "training", "step": 0, "num_steps": 4, "workers": 1})
         write_lines(tmp_path / "metrics.jsonl", {"step": 4, **STEP})
         write_lines(tmp_path / "events.jsonl", {"phase": "exporting"}, {"export_percent": 40})
-    assert "exporting  [####------] 40%" in terminal.getvalue()
+    assert terminal.read_screen()[-1].startswith(f"exporting 40% {'━' * 8} ")
 
 
 @pytest.mark.usefixtures("instant")
@@ -111,9 +124,9 @@ def test_a_log_gets_evaluations_as_they_come_and_the_last_step(
         with (tmp_path / "metrics.jsonl").open("a") as file:
             file.write('{"step": 5, "tra')
     assert caplog.messages == [
-        "step 2/4  [#####-----]  loss 1.873  0:04 left",
+        "step 2/4  loss 1.873  0:04 left",
         "step 2: validation loss 1.5, perplexity 4.482",
-        "step 4/4  [##########]  loss 1.873  0:00 left",
+        "step 4/4  loss 1.873  0:00 left",
         "saving  0:00 elapsed",
     ]
 
@@ -128,7 +141,7 @@ def test_a_log_has_rewards_and_lost_workers(tmp_path: Path, caplog: pytest.LogCa
         write_lines(tmp_path / "metrics.jsonl", {"step": 2, "eval/loss": -0.5, "eval/reward": 0.5})
     assert caplog.messages[:3] == [
         "rank 0: out of memory",
-        "step 2/4  [#####-----]  reward 0.25  0:04 left",
+        "step 2/4  reward 0.25  0:04 left",
         "step 2: validation reward 0.5",
     ]
 
@@ -152,11 +165,22 @@ def test_the_current_phase_has_the_time_since_the_first_one(caplog: pytest.LogCa
     assert caplog.messages == ["support: ready  0:00 elapsed"]
 
 
+@pytest.mark.usefixtures("instant")
+def test_an_activity_replaces_the_progress_until_it_ends(caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level(logging.INFO, "raylm.runs.progress")
+    for activities in (["loading 5%"], ["loading 5%", ""]):
+        with show_phases("scoring") as show:
+            show(ProgressLine("scoring 1/2 rows", done_ratio=0.5, remaining_s=3))
+            for activity in activities:
+                report_activity(activity)
+    assert caplog.messages == ["loading 5%  0:00 elapsed", "scoring 1/2 rows  0:00 elapsed  0:03 left"]
+
+
 def test_the_last_lines_are_not_logged_twice(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO, "raylm.runs.progress")
     with (
         (tmp_path / "out.txt").open("w") as stream,
-        show_progress(lambda: ProgressLines("trials", ["3 of 3 trials", "trial 0"]), stream),
+        show_progress(lambda: ProgressLines("trials", [ProgressLine("3 of 3 trials"), ProgressLine("trial 0")]), stream),
     ):
         while not caplog.messages:
             time.sleep(0.05)
@@ -210,9 +234,9 @@ def test_an_activity_is_shown_until_it_ends_and_leaves_no_history(tmp_path: Path
     write_lines(tmp_path / "events.jsonl", {"phase": "loading the model"})
     with log_to_events(tmp_path, rank=0, is_driver=True):
         for expected in track(["quantizing 0%", "quantizing 50%"], "quantizing"):
-            assert progress.read_lines().lines[0].startswith(expected)
+            assert progress.read_lines().lines[0].label.startswith(expected)
             assert list(map(describe_phase, read_events(tmp_path))) == ["loading the model", expected]
-    assert progress.read_lines().lines[0].startswith("loading the model")
+    assert progress.read_lines().lines[0].label.startswith("loading the model")
     assert len(read_events(tmp_path)) == 1
 
 
@@ -222,9 +246,9 @@ def test_a_slow_first_step_is_logged_once_and_has_a_speed(tmp_path: Path, caplog
     write_lines(tmp_path / "events.jsonl", {"phase": "training", "step": 0, "num_steps": 2, "workers": 1})
     write_lines(tmp_path / "metrics.jsonl", {"step": 1, **STEP, "train/tokens_per_second": 0.333})
     pending = [progress.read_lines()]
-    line = "step 1/2  [#####-----]  loss 1.873  0:02 left  0.33 tokens/s"
-    assert pending[0].lines == [line]
-    with show_progress(lambda: pending.pop() if pending else ProgressLines("done", ["done"])):
+    line = "step 1/2  loss 1.873  0.33 tokens/s  0:02 left"
+    assert str(*pending[0].lines) == line
+    with show_progress(lambda: pending.pop() if pending else ProgressLines("done", [ProgressLine("done")])):
         while pending:
             time.sleep(0.05)
     assert caplog.messages == [line, "done"]

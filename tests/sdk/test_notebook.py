@@ -37,6 +37,7 @@ def test_progress_replaces_one_output_and_an_error_is_one_line(tmp_path: Path) -
 import logging
 import threading
 from raylm.runs.progress import ProgressLines, show_progress
+from raylm.utils.display import ProgressLine
 from raylm.sdk.calls import shows_log
 
 num_calls = 0
@@ -46,7 +47,7 @@ def get_lines():
     global num_calls
     num_calls += 1
     is_shown.set()
-    return ProgressLines("calls", [f"call {num_calls}", "second line"])
+    return ProgressLines("calls", [ProgressLine(f"call {num_calls}"), ProgressLine("second line")])
 
 with show_progress(get_lines):
     is_shown.wait()

@@ -15,8 +15,12 @@ class Terminal(io.StringIO):
 
     def line_with(self, words: str) -> str:
         """Returns the only line that contains these words, without control sequences."""
-        (line,) = (part for part in re.split(r"\n|\r", self.getvalue()) if words in part)
-        return re.sub(r"\x1b\[[0-9;]*[A-Za-z]", "", line)
+        (line,) = (line for line in self.read_screen() if words in line)
+        return line
+
+    def read_screen(self) -> list[str]:
+        """Returns every line that has been drawn, without control sequences."""
+        return list(filter(None, re.split(r"\n|\r", re.sub(r"\x1b\[[0-9;?]*[A-Za-z]", "", self.getvalue()))))
 
 
 def check_log_stands_above(

@@ -108,9 +108,24 @@ def test_the_progress_has_the_best_trial_and_a_line_for_each_running_one(mode: s
     recorder = make_recorder(make_trial_configs(tmp_path, mode=mode))
     for number in (0, 1):
         start(recorder, number)
-    summary, running = recorder.format_progress().lines
+    summary, running = map(str, recorder.describe_progress().lines)
     assert summary == f"1/30 trials done  best eval/loss {SIGNS[mode] * 1.25} (trial 0, step 1)"
     assert running.startswith("trial 1  starting")
+
+
+@pytest.mark.parametrize(
+    ("budget", "done_ratio", "remaining_s"),
+    [({}, 2 / 30, 1350), ({"time_s": 600}, 0.25, 450), ({"time_s": 6000}, 2 / 30, 1350)],
+)
+def test_the_time_left_goes_by_the_limit_that_comes_first(
+    budget: dict[str, int], done_ratio: float, remaining_s: float, tmp_path: Path
+) -> None:
+    """Two of 30 trials took 100 seconds, and the sweep has run for 150."""
+    write_trial(tmp_path, Trial(0, {}, "finished", sweep_s=40))
+    write_trial(tmp_path, Trial(1, {}, "failed", sweep_s=100))
+    write_trial(tmp_path, Trial(2, {}, sweep_s=150))
+    (summary,) = make_recorder(make_trial_configs(tmp_path, budget={"trials": 30, **budget})).describe_progress().lines
+    assert (summary.done_ratio, summary.remaining_s) == pytest.approx((done_ratio, remaining_s), rel=0.1)
 
 
 @pytest.mark.parametrize(

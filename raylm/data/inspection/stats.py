@@ -26,7 +26,7 @@ from raylm.data.templates.resolve import warn_about_unknown_variables
 from raylm.data.tokenization.report import make_table
 from raylm.data.tokenization.table import TokenTable
 from raylm.errors import DataError, RaylmError
-from raylm.utils.display import ShowProgress
+from raylm.utils.display import ProgressLine, ShowProgress
 from raylm.utils.formatting import split_sentences
 
 _NUM_EXAMPLES = 5
@@ -41,14 +41,14 @@ def compute_data_stats(
     *,
     tasks: Mapping[str, Sequence[ComparedRow] | RaylmError] | None = None,
     address: str | None = None,
-    show_phase: Callable[[str, str], None] = lambda phase, detail: None,
+    show_progress: ShowProgress = lambda line: None,
 ) -> dict[str, Any]:
     """Describes data.train before the data.eval_ratio split. Fills the token cache, for data.eval too.
 
     Args:
         tasks: Name -> the questions that are searched for in the training rows, or the error of reading them.
         address: `cluster.address`. Large datasets are searched for near duplicates with Ray Data.
-        show_phase: Called with what's being done, and how far it has come.
+        show_progress: Called with what's being done, and how far it has come.
 
     Returns:
         DataReport.summary plus the following keys.
@@ -71,7 +71,6 @@ def compute_data_stats(
         check_unused_content(files, config.role_map)
     name = dataset.tokenizer_source.name
     warn_about_unknown_variables(config.template, dataset.tokenizer, name, config.chat_template_kwargs)
-    show_progress = partial(show_phase, "tokenizing")
     metadata = _read_metadata(dataset, show_progress)
     table, report = make_table([metadata], files, dataset.sources)
     if not is_online and config.eval:
@@ -90,7 +89,7 @@ def compute_data_stats(
         (format_position(files[row["file"]].path, row["index"], row["line"]), row["length"]) for row in longest
     ]
     if report.used or is_online:
-        show_phase("searching for near duplicates", "")
+        show_progress(ProgressLine("searching for near duplicates"))
         used = None if is_online else table
         near_duplicates = _count_near_duplicates(dataset, used, tasks or {}, address=address)
         counts["near_duplicates"] = {name: _summarize(duplicates) for name, duplicates in near_duplicates.items()}

@@ -65,7 +65,7 @@ class SnapshotFolder:
         """Reads an object once and saves its first `max_rows` rows. On failure, raises DataError and leaves nothing."""
         from raylm.data.snapshots.writer import SnapshotWriter, digest_chunks
 
-        logger.info("%s: saving its rows to %s", data_object.where, format_path(self._location))
+        logger.info("saving a copy of the dataset to %s", format_path(self._location))
         with as_data_error(self._location, "written"), self._open_staging() as staging:
             writer = SnapshotWriter(self._location, staging)
             chunks = writer.stage_rows(data_object, max_rows)

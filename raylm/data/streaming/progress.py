@@ -6,8 +6,7 @@ from collections.abc import Iterable
 
 from raylm.data.streaming.pieces import DataPiece
 from raylm.data.streaming.windows import PieceSlice
-from raylm.utils.display import ShowProgress
-from raylm.utils.formatting import format_duration
+from raylm.utils.display import ProgressLine, ShowProgress
 
 INTERVAL_S = 5.0
 
@@ -40,12 +39,15 @@ class TokenizingProgress:
         self._shown = time.monotonic()
         self._show(self._describe(self._shown - self._started))
 
-    def _describe(self, elapsed_s: float) -> str:
-        rows = f"{self._num_rows - self._rows_left.total():,} of {self._num_rows:,} rows"
+    def _describe(self, elapsed_s: float) -> ProgressLine:
+        num_done = self._num_rows - self._rows_left.total()
         bytes_left = sum(_count_bytes(piece, num_rows) for piece, num_rows in self._rows_left.items())
-        if not (self._tokenized_bytes and bytes_left):
-            return rows
-        return f"{rows}, {format_duration(elapsed_s * bytes_left / self._tokenized_bytes)} left"
+        has_estimate = self._tokenized_bytes and bytes_left
+        return ProgressLine(
+            f"tokenizing {num_done:,}/{self._num_rows:,} rows",
+            done_ratio=num_done / max(1, self._num_rows),
+            remaining_s=elapsed_s * bytes_left / self._tokenized_bytes if has_estimate else None,
+        )
 
 
 def _count_bytes(piece: DataPiece, num_rows: int) -> float:

@@ -147,7 +147,7 @@ def split_into_windows(
 
 
 def tokenize_all(
-    dataset: FileDataset, *, show_progress: ShowProgress = lambda text: None
+    dataset: FileDataset, *, show_progress: ShowProgress = lambda line: None
 ) -> tuple[TokenTable, DataReport]:
     """Returns a whole dataset as a single window, in file order. This is how training reads its validation rows.
 
@@ -178,7 +178,7 @@ class WindowReader:
         *,
         is_background: bool = False,
         wrong_kinds: Mapping[str, str] | None = None,
-        show_progress: ShowProgress = lambda text: None,
+        show_progress: ShowProgress = lambda line: None,
     ) -> None:
         self._dataset = dataset
         self._name = name

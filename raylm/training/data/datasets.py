@@ -43,7 +43,7 @@ from raylm.storage.filesystem import format_path
 from raylm.training.data.steps import Steps, build_order, choose_steps, estimate_order, plan_order
 from raylm.training.data.workload import Workload
 from raylm.training.resolve import ResolvedRun
-from raylm.utils.display import ShowProgress
+from raylm.utils.display import ProgressLine, ShowProgress
 from raylm.utils.formatting import format_count, format_labeled
 from raylm.utils.keys import compute_key
 
@@ -224,7 +224,7 @@ def open_reader(
     dataset: WindowedDataset,
     *,
     is_background: bool = False,
-    show_progress: ShowProgress = lambda text: None,
+    show_progress: ShowProgress = lambda line: None,
 ) -> WindowReader:
     """Returns a reader for the training rows. Set `is_background` if workers are training while it reads."""
     mismatches = {kind: config.objective.describe_kind_mismatch(kind) for kind in ROW_KINDS}
@@ -272,8 +272,10 @@ def fingerprint_unordered_rows(dataset: WindowedDataset, table: TokenTable) -> s
     return hashlib.sha256(values[:, np.lexsort(values)].tobytes()).hexdigest()
 
 
-def _show_progress(folder: Path, text: str) -> None:
-    EventsWriter(folder).write(Phase.TOKENIZING, label=f"{Phase.TOKENIZING} {text}")
+def _show_progress(folder: Path, line: ProgressLine) -> None:
+    EventsWriter(folder).write(
+        Phase.TOKENIZING, label=line.label, done_ratio=line.done_ratio, remaining_s=line.remaining_s
+    )
 
 
 def _report_missing_validation_set(config: TrainConfig) -> None:

@@ -7,6 +7,7 @@ from itertools import product
 
 from raylm.config.deepspeed import find_inherited_settings
 from raylm.config.load import load_config
+from raylm.config.names import list_advised_names
 from raylm.config.train import TrainConfig
 from raylm.config.trainer import MIN_AUTO_MICRO_BATCH_TOKENS
 from raylm.errors import RaylmError
@@ -77,7 +78,8 @@ def remove_strategy_sections(config: TrainConfig) -> Settings:
 
 def list_overrides(settings: Settings) -> list[str]:
     """Returns settings as they're typed on a command line."""
-    return [f"{key}={value}" for key, value in settings.items()]
+    names = list_advised_names(TrainConfig)
+    return [f"{names.get(key, key)}={value}" for key, value in settings.items()]
 
 
 def _list_fitting(

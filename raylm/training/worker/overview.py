@@ -37,7 +37,7 @@ def log_overview(
     workers = ", ".join(f"{count} on {name}" for name, count in Counter(place.device for place in places).items())
     rows = [
         ("method", f"{_describe_method(config)}, objective {config.objective.name}"),
-        ("workers", f"{workers}, {precision}, strategy {_describe_strategy(config)}"),
+        ("workers", ", ".join(filter(None, (workers, precision, _describe_strategy(config))))),
         ("runs in", _describe_launch(launcher, places)),
         ("output", format_path(str(job.run_dir.store))),
     ]
@@ -70,5 +70,5 @@ def _describe_method(config: TrainConfig) -> str:
 
 def _describe_strategy(config: TrainConfig) -> str:
     if config.strategy == "deepspeed":
-        return f"deepspeed (ZeRO-{config.deepspeed.stage})"
-    return config.strategy
+        return f"DeepSpeed ZeRO-{config.deepspeed.stage}"
+    return {"single": "", "ddp": "DDP", "fsdp": "FSDP2"}[config.strategy]

@@ -102,7 +102,7 @@ class _Reporter(logging.Handler):
     def emit(self, record: logging.LogRecord) -> None:
         if record.levelno == logging.INFO:
             with suppress(OSError):  # the disk may be full
-                self.send(CommandReport(progress=redact_secrets(getattr(record, "phase", record.getMessage()))))
+                self.send(CommandReport(progress=redact_secrets(getattr(record, "label", record.getMessage()))))
 
 
 def _chat(spec: CommandSpec, announce: Callable[[CommandReport], None]) -> None:

@@ -3,7 +3,7 @@
 import re
 from typing import NamedTuple
 
-from raylm.config.names import find_field
+from raylm.config.names import find_field, list_advised_names
 from raylm.config.train import TrainConfig
 
 
@@ -33,8 +33,8 @@ FIELDS = {
     "run.seed": JobField("seed", "Seed"),
 }
 LABELS = {field.name: field.label for field in FIELDS.values()}
-_SETTING = re.compile(r"(?<![\w./'-])(?:\w+(?:\.\w+)+|\w+(?=: \{|`))")
-"""A dotted name, or a dataset's key in YAML or backticks."""
+_SETTING = re.compile(r"(?<![\w./'-])(?:\w+(?:\.\w+)+|\w+(?=: \{|`|=))")
+"""A dotted name, a short name with its value, or a dataset's key in YAML or backticks."""
 
 
 def add_form_labels(message: str) -> str:
@@ -54,9 +54,11 @@ def add_request_fields(message: str) -> str:
 
 
 def _add_names(message: str, place: str, names: dict[str, str]) -> str:
-    keys = dict.fromkeys(_SETTING.findall(message))
-    if known := [f"{key} is {names[key]}" for key in keys if key in names]:
+    advised = {name: key for key, name in list_advised_names(TrainConfig).items() if f"{name}=" in message}
+    keys = {word: advised.get(word, word) for word in _SETTING.findall(message) if word != "output"}
+    if known := [f"{word} is {names[key]}" for word, key in keys.items() if key in names]:
         message += f" {place}, {'; '.join(known)}."
-    if others := [key for key in keys if key not in names and "." in key and find_field(TrainConfig, key)]:
+    others = [word for word, key in keys.items() if key not in names and "." in key and find_field(TrainConfig, key)]
+    if others:
         message += f" Only the command line can set {', '.join(others)}."
     return message

@@ -18,4 +18,5 @@ def test_time_left_follows_the_bytes_and_a_piece_counts_once(monkeypatch: pytest
     for now, number, is_cached in [(1, 0, True), (10, 1, False), (20, 1, True), (30, 2, False), (31, 3, False)]:
         clock.now = now
         progress.advance(pieces[number], pieces[number].num_rows, is_cached=is_cached)
-    assert shown == ["1,500 of 1,530 rows, 0:20 left", "1,520 of 1,530 rows, 0:15 left", "1,530 of 1,530 rows"]
+    assert [line.label for line in shown] == [f"tokenizing {count}/1,530 rows" for count in ("1,500", "1,520", "1,530")]
+    assert [line.time_left for line in shown] == ["0:20 left", "0:15 left", ""]

@@ -155,7 +155,8 @@ def test_a_default_run_reads_one_window_and_shows_its_progress(
     assert data.report.rows < 200
     assert (data.order.has_open_end, data.order.global_batch_size, data.order.steps_per_epoch[0]) == (True, 20, 75)
     shown = progress.read_lines()
-    assert f"{data.report.rows} of {data.report.rows} rows" in shown.lines[0]
+    assert shown.lines[0].label == f"tokenizing {data.report.rows}/{data.report.rows} rows"
+    assert shown.lines[0].done_ratio == 1
     assert shown.interval_s < 30
 
 

@@ -21,7 +21,7 @@ def test_the_block_names_lisa_and_the_stage_of_zero(caplog: pytest.LogCaptureFix
     log_overview(job, torch.device("cpu"), "bf16", THIS_PROCESS, rank=0, world_size=1)
     assert caplog.messages == [
         "method          lisa (2 active layers for 20 steps each), objective sft",
-        "workers         1 on CPU, bf16, strategy deepspeed (ZeRO-3)",
+        "workers         1 on CPU, bf16, DeepSpeed ZeRO-3",
         "runs in         this process",
         "output          s3://bucket/r",
     ]

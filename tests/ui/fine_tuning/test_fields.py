@@ -12,6 +12,10 @@ from raylm.ui.fine_tuning.fields import add_form_labels, add_request_fields
             "Raise data.max_seq_len or change data.truncation.",
             " In the form, data.max_seq_len is “Max sequence length”. Only the command line can set data.truncation.",
         ),
+        (
+            "Set method=full and compile=false, not x=1.",
+            " In the form, method is “Method”. Only the command line can set compile.",
+        ),
         ("Set lora.rank=4, or lora.rank=2.", " In the form, lora.rank is “LoRA rank”."),
         ("Use {path: a.csv, columns: {prompt: q}}.", " In the form, columns is the role you choose for each column."),
         ("data.train.csv: has 0.5 columns, like a/data.eval and 'run.seed'.", ""),
@@ -23,11 +27,11 @@ def test_labels_follow_the_message(message: str, addition: str) -> None:
 
 
 def test_the_api_gets_its_own_names() -> None:
-    assert add_request_fields("Set training.method=qlora.").endswith("qlora. In a request, training.method is recipe.")
+    assert add_request_fields("Set method=qlora.").endswith("qlora. In a request, method is recipe.")
 
 
 def test_resuming_does_not_need_the_command_line() -> None:
-    advice = "Free up disk space, then continue with output=runs/a training.resume=auto."
+    advice = "Free up disk space, then continue with output=runs/a resume=auto."
     assert "Resume button" in add_form_labels(advice)
     assert "/resume" in add_request_fields(advice)
     assert "command line" not in add_form_labels(advice) + add_request_fields(advice)
