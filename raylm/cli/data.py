@@ -89,7 +89,7 @@ def _print_rows(rows: "list[PreviewRow]", max_seq_len: int) -> None:
     previous_problem = ""
     for row in rows:
         counts = f"{len(row.tokens)} tokens, {sum(loss for _, _, loss in row.tokens)} used in the loss"
-        limit = f", before data.max_seq_len={max_seq_len} is applied" if len(row.tokens) > max_seq_len else ""
+        limit = f", before max_seq_len={max_seq_len} is applied" if len(row.tokens) > max_seq_len else ""
         print(f"{row.where}  {counts}{limit}")
         problem = "the same problem" if row.problem == previous_problem else row.problem
         marked = mark_trained([text for _, text, _ in row.tokens], [loss for _, _, loss in row.tokens])

@@ -333,11 +333,11 @@ class ObjectiveConfig(BaseConfig):
         if kind == self.spec.row_kind:
             return None
         alternatives = " or ".join(name for name, spec in OBJECTIVES.items() if spec.row_kind == kind)
-        problem = f"{ROW_KINDS[kind]} cannot be used with objective.name={self.name}, which needs "
-        remedy = f"Set objective.name={alternatives}, or use other data."
+        problem = f"{ROW_KINDS[kind]} cannot be used with objective={self.name}, which needs "
+        remedy = f"Set objective={alternatives}, or use other data."
         if kind == LABELED and self.spec.row_kind == SUPERVISED:
             remedy = (
-                f"Set objective.name={alternatives} if `label` marks good and bad completions. To ignore it and train "
+                f"Set objective={alternatives} if `label` marks good and bad completions. To ignore it and train "
                 "on every row, set `columns.response=completion`. For rows with messages, set the dataset's format to "
                 "conversation or prompt_completion instead."
             )
@@ -353,7 +353,7 @@ class ObjectiveConfig(BaseConfig):
                 used = ", ".join(self.spec.setting_names)
                 is_kl_weight = key == "beta" and "kl_weight" in self.spec.setting_names  # TRL's name
                 remedy = f"Set kl_weight={self.beta:g} instead" if is_kl_weight else "Remove it"
-                raise ValueError(f"{key} is not used by objective.name={self.name}, which uses {used}. {remedy}")
+                raise ValueError(f"{key} is not used by objective={self.name}, which uses {used}. {remedy}")
         return self
 
     @model_validator(mode="after")

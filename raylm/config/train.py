@@ -91,19 +91,19 @@ class TrainConfig(BaseConfig):
         strategy = self.training.strategy
         if "lora" in given and not self.method.adapter:
             raise ValueError(
-                f"the lora section can't be combined with training.method={method}. Set training.method=lora, or "
+                f"the lora section can't be combined with method={method}. Set method=lora, or "
                 "lora=null"
             )
         if "lisa" in given and method != "lisa":
             raise ValueError(
-                f"the lisa section can't be combined with training.method={method}. Set training.method=lisa, or "
+                f"the lisa section can't be combined with method={method}. Set method=lisa, or "
                 "lisa=null"
             )
         for name in ("fsdp", "deepspeed"):
             if name in given and strategy != name:
                 raise ValueError(
-                    f"the {name} section can't be combined with training.strategy={strategy}. Set "
-                    f"training.strategy={name}, or {name}=null"
+                    f"the {name} section can't be combined with strategy={strategy}. Set "
+                    f"strategy={name}, or {name}=null"
                 )
         return self
 
@@ -111,7 +111,7 @@ class TrainConfig(BaseConfig):
     def check_run(self) -> Self:
         if self.run.overwrite and self.training.resume:
             raise ValueError(
-                "run.overwrite can't be combined with training.resume, which needs the old run. Set run.overwrite=false"
+                "run.overwrite can't be combined with training.resume, which needs the old run. Set overwrite=false"
             )
         if "://" in self.run.output:
             raise ValueError("output is a URI. Set run.storage_path to the URI, and output to a name")
@@ -131,27 +131,27 @@ class TrainConfig(BaseConfig):
         method = training.method
         if training.freeze and not self.method.freezes:
             raise ValueError(
-                f"training.freeze can't be combined with training.method={method}, which does not train the base "
-                "weights. Set training.method=full or lisa, or remove training.freeze. With LoRA, choose the layers "
+                f"training.freeze can't be combined with method={method}, which does not train the base "
+                "weights. Set method=full or lisa, or remove training.freeze. With LoRA, choose the layers "
                 "to train, as in lora.target_modules=[layers.10,layers.11]"
             )
         if method == "lisa" and training.ema_decay:
             raise ValueError(
-                "training.ema_decay can't be combined with training.method=lisa. Set training.ema_decay=null"
+                "training.ema_decay can't be combined with method=lisa. Set ema_decay=null"
             )
         if method == "qlora" and training.compile:
             raise ValueError(
-                "training.compile can't be combined with training.method=qlora. Set training.compile=false"
+                "training.compile can't be combined with method=qlora. Set compile=false"
             )
         if method == "qlora" and self.rollout:
             raise ValueError(
-                "training.method=qlora can't be combined with rollout, whose engines generate with the original "
-                "weights. Set training.method=lora"
+                "method=qlora can't be combined with rollout, whose engines generate with the original "
+                "weights. Set method=lora"
             )
         if method == "trainable_tokens" and self.objective.name == "reward":
             raise ValueError(
-                "training.method=trainable_tokens can't be combined with objective.name=reward, which trains a score "
-                "head. Set training.method=lora"
+                "method=trainable_tokens can't be combined with objective=reward, which trains a score "
+                "head. Set method=lora"
             )
         return self
 
@@ -174,17 +174,17 @@ class TrainConfig(BaseConfig):
     def check_deepspeed(self) -> Self:
         if self.strategy != "deepspeed":
             return self
-        remedy = "Set training.strategy=fsdp and deepspeed=null"
+        remedy = "Set strategy=fsdp and deepspeed=null"
         if self.training.method == "qlora":
-            raise ValueError(f"training.method=qlora can't be combined with training.strategy=deepspeed. {remedy}")
+            raise ValueError(f"method=qlora can't be combined with strategy=deepspeed. {remedy}")
         if self.training.ema_decay:
-            raise ValueError(f"training.ema_decay can't be combined with training.strategy=deepspeed. {remedy}")
+            raise ValueError(f"training.ema_decay can't be combined with strategy=deepspeed. {remedy}")
         if self.training.compile:
-            raise ValueError(f"training.compile can't be combined with training.strategy=deepspeed. {remedy}")
+            raise ValueError(f"training.compile can't be combined with strategy=deepspeed. {remedy}")
         if self.training.precision == "fp16":
             raise ValueError(
-                "training.precision=fp16 can't be combined with training.strategy=deepspeed. Set "
-                "training.precision=bf16 or fp32, which also overrides fp16 in a DeepSpeed file"
+                "precision=fp16 can't be combined with strategy=deepspeed. Set "
+                "precision=bf16 or fp32, which also overrides fp16 in a DeepSpeed file"
             )
         return self
 
@@ -192,12 +192,12 @@ class TrainConfig(BaseConfig):
     def check_workers(self) -> Self:
         if self.training.precision == "fp16" and self.cluster.use_gpu is False:
             raise ValueError(
-                "training.precision=fp16 can't be combined with cluster.use_gpu=false. Set training.precision=fp32"
+                "precision=fp16 can't be combined with use_gpu=false. Set precision=fp32"
             )
         if self.training.strategy == "single" and self.cluster.max_workers > 1:
             raise ValueError(
-                f"training.strategy=single can't be combined with cluster.num_workers={self.cluster.max_workers}. Set "
-                "training.strategy=auto, or cluster.num_workers=1"
+                f"strategy=single can't be combined with num_workers={self.cluster.max_workers}. Set "
+                "strategy=auto, or num_workers=1"
             )
         self._check_worker_groups("fsdp.shard_size", self.fsdp.shard_size or 1)
         self._check_worker_groups("training.sequence_parallel_size", self.training.sequence_parallel_size)
@@ -209,20 +209,20 @@ class TrainConfig(BaseConfig):
             raise ValueError(f"{setting}={size} needs a fixed number of workers. {remedy}")
         if self.cluster.max_workers % size:
             raise ValueError(
-                f"{setting}={size} does not divide cluster.num_workers={self.cluster.max_workers}. {remedy}"
+                f"{setting}={size} does not divide num_workers={self.cluster.max_workers}. {remedy}"
             )
 
     @model_validator(mode="after")
     def check_sequence_parallelism(self) -> Self:
         if self.training.sequence_parallel_size == 1:
             return self
-        setting = f"training.sequence_parallel_size={self.training.sequence_parallel_size}"
+        setting = f"sequence_parallel_size={self.training.sequence_parallel_size}"
         if self.objective.name != "sft":
-            raise ValueError(f"{setting} needs objective.name=sft. Set training.sequence_parallel_size=1")
+            raise ValueError(f"{setting} needs objective=sft. Set sequence_parallel_size=1")
         if self.model.attention != "segments":
-            raise ValueError(f"{setting} needs model.attention=segments. Add that setting")
+            raise ValueError(f"{setting} needs attention=segments. Add that setting")
         if self.training.compile:
-            raise ValueError(f"{setting} can't be combined with training.compile. Set training.compile=false")
+            raise ValueError(f"{setting} can't be combined with training.compile. Set compile=false")
         if self.loss.neftune_alpha:
             raise ValueError(f"{setting} can't be combined with loss.neftune_alpha. Set loss.neftune_alpha=0")
         if self.loss.router_aux_loss_coef:
@@ -242,7 +242,7 @@ class TrainConfig(BaseConfig):
         if training.early_stopping_patience and not self.evaluates_during_run:
             raise ValueError(
                 "training.early_stopping_patience needs evaluations during the run. Set data.eval or data.eval_ratio, "
-                "with training.evals_per_epoch=auto"
+                "with evals_per_epoch=auto"
             )
         if self.exports_best and not (self.evaluates_during_run and self.checkpoint.keep_best):
             raise ValueError(
@@ -261,27 +261,27 @@ class TrainConfig(BaseConfig):
             )
         if objective.function and self.optimizer.name == "sophia":
             raise ValueError(
-                "objective.function can't be combined with optimizer.name=sophia. Set optimizer.name=adamw"
+                "objective.function can't be combined with optimizer=sophia. Set optimizer=adamw"
             )
         if objective.spec.row_kind != SUPERVISED and (self.loss != LossConfig() or self.data.loss_on == "all"):
             raise ValueError(
-                f"the loss section and data.loss_on=all are for objective.name=sft, not {name}. Remove them"
+                f"the loss section and loss_on=all are for objective=sft, not {name}. Remove them"
             )
         if objective.spec.row_kind in (PAIRS, LABELED) and self.data.truncation == "keep_end":
             raise ValueError(
-                f"data.truncation=keep_end can't be combined with objective.name={name}: both sides need the same "
-                "prompt. Set data.truncation=drop or keep_start"
+                f"truncation=keep_end can't be combined with objective={name}: both sides need the same "
+                "prompt. Set truncation=drop or keep_start"
             )
         if objective.is_online and not self.rollout:
-            raise ValueError(f"objective.name={name} needs rewards. Set rollout.rewards=file.py:function")
+            raise ValueError(f"objective={name} needs rewards. Set rollout.rewards=file.py:function")
         if objective.distills and not objective.teacher:
             raise ValueError(
-                f"objective.name={name} needs a teacher. Set objective.teacher to a larger model from the same family"
+                f"objective={name} needs a teacher. Set objective.teacher to a larger model from the same family"
             )
         if objective.teacher and objective.policy_gradient and objective.policy_gradient.kl_weight == 0:
             raise ValueError(
                 "objective.teacher is the reference model for the KL term, which objective.kl_weight=0 disables. Set "
-                "objective.kl_weight, or objective.name=online_distill"
+                "objective.kl_weight, or objective=online_distill"
             )
         return self
 
@@ -304,16 +304,16 @@ class TrainConfig(BaseConfig):
             self._check_timeout("rollout.reward_timeout_s", rollout.reward_timeout_s)
         if rollout.num_generations == 1 and self.objective.is_online and not self.objective.distills:
             raise ValueError(
-                f"objective.name={name} compares several rollouts per prompt. Set rollout.num_generations=2 or more"
+                f"objective={name} compares several rollouts per prompt. Set rollout.num_generations=2 or more"
             )
         if not self.objective.is_online and not self.data.eval:
             raise ValueError(
-                f"with objective.name={name}, the rollout section only scores completions for data.eval. Set "
-                "data.eval, or objective.name=grpo to train on rollouts"
+                f"with objective={name}, the rollout section only scores completions for data.eval. Set "
+                "data.eval, or objective=grpo to train on rollouts"
             )
         if rollout.max_tokens != "auto" and self.data.max_seq_len != "auto" and rollout.max_tokens >= self.max_seq_len:
             raise ValueError(
-                f"rollout.max_tokens={rollout.max_tokens} leaves no room for prompts: data.max_seq_len="
+                f"rollout.max_tokens={rollout.max_tokens} leaves no room for prompts: max_seq_len="
                 f"{self.max_seq_len} limits prompt and completion together. Raise data.max_seq_len"
             )
         return self
@@ -321,7 +321,7 @@ class TrainConfig(BaseConfig):
     def _check_timeout(self, setting: str, timeout_s: float) -> None:
         if timeout_s >= self.cluster.stuck_timeout_s:
             raise ValueError(
-                f"{setting}={timeout_s:g} is not below cluster.stuck_timeout_s={self.cluster.stuck_timeout_s:g}, so "
+                f"{setting}={timeout_s:g} is not below stuck_timeout_s={self.cluster.stuck_timeout_s:g}, so "
                 f"one slow rollout would restart the workers. Raise cluster.stuck_timeout_s, or lower {setting}"
             )
 

@@ -196,7 +196,7 @@ class PromptParser:
         if self.template == PLAIN or (parsed.kind == "text" and self.use.has_rewards and not wants_chat):
             return replace(prompt, text=_get_plain_text(parsed), expected=expected)
         if parsed.has_images and not self.accepts_images:
-            remedy = f"Use objective.name=sft or dpo. {IGNORE_IMAGES}"
+            remedy = f"Use objective=sft or dpo. {IGNORE_IMAGES}"
             raise RowProblem("has images, which online training does not support.", remedy)
         messages, tools = _get_conversation(parsed)
         if messages[0]["role"] != "system" and self.system:

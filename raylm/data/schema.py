@@ -289,7 +289,7 @@ def _parse_message(where: str, message: JsonValue, role_map: Mapping[str, str]) 
     if role not in ROLES:
         raise RowProblem(
             f"role {role_name!r} is not one of {', '.join(ROLES)}.",
-            f"Rename it, or set data.role_map={{{role_name}: {guess_role(role_name)}}}.",
+            f"Rename it, or set role_map={{{role_name}: {guess_role(role_name)}}}.",
         )
     if calls and content is None:
         content = ""

@@ -76,7 +76,7 @@ def _suggest_rewards(sources: RewardSources) -> str:
 
 def _add_validation_set(config: EvaluateConfig, run: TrainConfig | None) -> EvaluateConfig:
     if run is None or not run.data.eval:
-        remedy = "Pass test rows with data=FILE, or train with data.eval_ratio=0.1 to hold some out. Or set tasks."
+        remedy = "Pass test rows with data=FILE, or train with eval_ratio=0.1 to hold some out. Or set tasks."
         if run and run.data.eval_ratio:  # nothing was held out, or only labeled completions, which aren't saved
             remedy = "Pass test rows with data=FILE, or set tasks."
         raise ConfigError("raylm evaluate", "has nothing to measure.", remedy)
@@ -93,5 +93,5 @@ def _refuse_image_paths(run: TrainConfig) -> None:
         fields = file_row.row.fields if file_row.row and file_row.row.has_images else {}
         messages = [message for key in MESSAGE_LISTS for message in fields.get(key, ())]
         if any(not image.startswith("data:") for message in messages for image in message.get("images", ())):
-            problem = "names an image by a path or URL, which the run's data.allow_image_paths=false forbids."
+            problem = "names an image by a path or URL, which the run's allow_image_paths=false forbids."
             raise DataError(file_row.where, problem, "If you trust this file, pass it with data=FILE.")

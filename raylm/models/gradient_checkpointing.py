@@ -63,7 +63,7 @@ def enable_checkpointing(model: "PreTrainedModel", config: TrainerConfig) -> Non
     try:
         checkpoint_blocks(model, every_n_layers=config.checkpointing_interval)
     except ValueError as error:
-        raise ModelError(model.name_or_path, str(error), "Set training.gradient_checkpointing=false.") from None
+        raise ModelError(model.name_or_path, str(error), "Set gradient_checkpointing=false.") from None
     # Only reentrant checkpointing needs gradients of frozen embeddings. They would keep the embeddings on the device,
     # and send the backward pass through frozen blocks and a frozen vision tower.
     model.disable_input_require_grads()

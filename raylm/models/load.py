@@ -146,8 +146,8 @@ def check_num_labels(hf_config: "PreTrainedConfig", name: str) -> None:
 def check_attention_support(config: ModelConfig, hf_config: "PreTrainedConfig") -> None:
     """Raises ModelError if a model's class does not support the implementation that `model.attention` names."""
     if config.attention != "auto" and config.attention in find_unsupported_attention(hf_config):
-        where = f"model.attention={config.attention}"
-        raise ModelError(where, "needs a model class that supports it.", "Set model.attention=auto.")
+        where = f"attention={config.attention}"
+        raise ModelError(where, "needs a model class that supports it.", "Set attention=auto.")
 
 
 def check_chunked_attention(hf_config: "PreTrainedConfig", packed_tokens: int) -> None:

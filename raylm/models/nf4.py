@@ -46,7 +46,7 @@ _QUANT_TYPE = "raylm_quant_type"
 """Attribute of a linear module from a bitsandbytes checkpoint: nf4, fp4, or None if it wasn't quantized."""
 
 
-def check_bitsandbytes(setting: str = "training.method=qlora") -> None:
+def check_bitsandbytes(setting: str = "method=qlora") -> None:
     """Raises ModelError if bitsandbytes cannot be imported."""
     problem = find_package_problem("bitsandbytes", "bitsandbytes")
     if problem:
@@ -77,7 +77,7 @@ def check_quantizable(model: "PreTrainedModel") -> None:
         raise ModelError(
             model.name_or_path or type(model).__name__,
             "has no linear modules in its decoder blocks, so there is nothing to quantize.",
-            "Set training.method=lora.",
+            "Set method=lora.",
         )
 
 

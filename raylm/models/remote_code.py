@@ -57,7 +57,7 @@ def explain_code_failure(model: str, runs_own_code: bool) -> Iterator[None]:
             raise
         remedy = f"It may have been written for an older Transformers. {USE_BUILT_IN}"
         if isinstance(error, KeyError) and "raylm_" in str(error):  # it looked up our attention in its own table
-            remedy = "Set model.attention=eager."
+            remedy = "Set attention=eager."
         raise ModelError(model, f"failed in its own Python code ({kind}: {first_line(error)}).", remedy) from error
 
 

@@ -215,8 +215,8 @@ def _check_head(use: ModelUse, model_config: "PretrainedConfig") -> None:
     path = use.config.path
     is_reward_model = has_score_head(model_config.architectures)
     if is_reward_model and not use.scores:
-        remedy = "Set objective.name=reward, or use another model." if use.role is POLICY else "Use a language model."
+        remedy = "Set objective=reward, or use another model." if use.role is POLICY else "Use a language model."
         raise ModelError(path, "is a reward model, which has no output layer.", remedy)
     if use.scores and not is_reward_model and use.role is not POLICY:  # training adds the head to a language model
-        remedy = "Train one with objective.name=reward, and use its run directory."
+        remedy = "Train one with objective=reward, and use its run directory."
         raise ModelError(path, "has no score head, so it is not a reward model.", remedy)

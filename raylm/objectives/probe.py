@@ -145,7 +145,7 @@ class ModelProbe:
             raise ModelError(self._name, f"{problem}.", "Use another model.")
         setting = fallback.removeprefix("raylm_")
         if self._use.config.attention != "auto":
-            raise ModelError(self._name, f"{problem}.", f"Set model.attention={setting}.")
+            raise ModelError(self._name, f"{problem}.", f"Set attention={setting}.")
         logger.warning("%s %s, so it uses %s attention instead", self._name, problem, setting)
         set_attention(self._model, fallback)
 
@@ -271,7 +271,7 @@ def find_model_obstacle(model: "PreTrainedModel", max_seq_len: int) -> str:
     if find_mixers(model.get_decoder()) or "linear_attention" in layer_types:  # a test could miss their error in bf16
         return "recurrent layers"
     if get_attention(model) not in WITH_PREFIXES:
-        return f"model.attention={get_attention(model)}"
+        return f"attention={get_attention(model)}"
     if depends_on_batch(model.config, max_seq_len):
         return "RoPE scaling that depends on the sequence length"
     return ""

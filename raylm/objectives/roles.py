@@ -31,10 +31,10 @@ class Role:
     length_setting: str
     trust_setting: str
     rope_setting: str = ""
-    fp32_setting: str = "training.precision=fp32 training.resume=auto"
+    fp32_setting: str = "precision=fp32 resume=auto"
 
 
-POLICY = Role("model.path", "data.max_seq_len", "model.trust_remote_code=true", "model.rope")
+POLICY = Role("model.path", "data.max_seq_len", "trust_remote_code=true", "model.rope")
 TEACHER = Role("objective.teacher", "data.max_seq_len", "objective.teacher_trust_remote_code=true")
 REWARD_MODEL = Role(
     "the reward model's path",
@@ -104,7 +104,7 @@ def find_setting_obstacle(config: TrainConfig) -> str:
     if config.training.sequence_parallel_size > 1:
         return "training.sequence_parallel_size"
     if config.model.attention in MASKED:
-        return f"model.attention={config.model.attention}"
+        return f"attention={config.model.attention}"
     return ""
 
 

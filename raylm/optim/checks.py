@@ -15,28 +15,28 @@ def check_optimizer_use(config: TrainConfig) -> None:
     spec = get_optimizer_spec(name)
     is_lisa = config.training.method == "lisa"
 
-    def refuse(setting: str, remedy: str = "Set optimizer.name=adamw.") -> NoReturn:
+    def refuse(setting: str, remedy: str = "Set optimizer=adamw.") -> NoReturn:
         raise ConfigError("optimizer.name", f"{name} can't be combined with {setting}.", remedy)
 
     if not supports_strategy(name, config.strategy):
         remedy = "Set training.strategy to single, ddp or fsdp, or find another optimizer with `raylm optim list`."
-        refuse(f"training.strategy={config.strategy}, which gives no access to its averaged weights", remedy)
+        refuse(f"strategy={config.strategy}, which gives no access to its averaged weights", remedy)
     if spec.from_full_weight and config.fsdp.shard_size:
         refuse("fsdp.shard_size: it gathers full matrices from all ranks", "Set fsdp.shard_size=null, or use adamw.")
     if "rank" in spec.options and config.method.adapter and config.optimizer.learning_rate == "auto":
-        refuse("LoRA's default learning rate: it's a low-rank alternative to adapters", "Set training.method=full.")
+        refuse("LoRA's default learning rate: it's a low-rank alternative to adapters", "Set method=full.")
     if spec.averages and is_lisa:
-        refuse("training.method=lisa, which discards frozen blocks' averages")
+        refuse("method=lisa, which discards frozen blocks' averages")
     if spec.averages and config.training.ema_decay:
         refuse("training.ema_decay: it already averages weights", "Remove training.ema_decay.")
     if spec.averages and schedule != "constant":
-        remedy = "Set schedule.name=constant. You can still use schedule.warmup_ratio."
-        refuse(f"schedule.name={schedule}: averaging replaces learning rate decay", remedy)
+        remedy = "Set schedule=constant. You can still use schedule.warmup_ratio."
+        refuse(f"schedule={schedule}: averaging replaces learning rate decay", remedy)
     if spec.estimates_curvature and config.objective.name != "sft":
-        refuse(f"objective.name={config.objective.name}: it estimates curvature from the next-token loss")
+        refuse(f"objective={config.objective.name}: it estimates curvature from the next-token loss")
     if spec.paged and is_lisa:
-        remedy = f"Set optimizer.name={name.removeprefix('paged_')}."
-        refuse("training.method=lisa: bitsandbytes never frees frozen blocks' paged memory", remedy)
+        remedy = f"Set optimizer={name.removeprefix('paged_')}."
+        refuse("method=lisa: bitsandbytes never frees frozen blocks' paged memory", remedy)
     if spec.estimates_curvature and is_lisa:
         hessian_interval = int({**spec.options, **config.optimizer.options}["hessian_interval_steps"])
         interval = config.lisa.interval_steps

@@ -56,7 +56,7 @@ _CPU_CACHE_GIB = 1.0
 _CPU_CACHED_SEQUENCES = 2
 """The KV cache grows until it holds this many sequences of the maximum length."""
 _GPU_REMEDY = (
-    "Or give the engine a GPU of its own with rollout.num_engines=1 cluster.num_workers=auto, or several with "
+    "Or give the engine a GPU of its own with rollout.num_engines=1 num_workers=auto, or several with "
     "rollout.engine.tensor_parallel_size=2."
 )
 _MAX_CONCURRENCY = 100_000
@@ -302,7 +302,7 @@ class RolloutEngine:
                 os._exit(1)
             raise
         if any(math.isnan(sum(sequence.log_probs)) for rollout in rollouts for sequence in rollout.sequences):
-            setting = "rollout.engine.dtype=float32 training.resume=auto"
+            setting = "rollout.engine.dtype=float32 resume=auto"
             raise explain_non_finite(self._config.model.path, self._engine.model_config.dtype, setting)
         return rollouts
 

@@ -143,7 +143,7 @@ class UnscoredLimit:
                 f"rollout.max_unscored_ratio={self._max_ratio:g}",
                 f"{len(unscored)} of {len(scores)} rollouts have no reward. {find_most_common_problem(unscored)}.",
                 "Fix this, or set rollout.max_unscored_ratio=1 to skip such rollouts. Then continue with "
-                "training.resume=auto.",
+                "resume=auto.",
             )
 
     def _is_counted(self, score: Score) -> bool:

@@ -375,7 +375,7 @@ def check_run_dir(config: TrainConfig) -> RunDir:
         raise RunDirError(
             str(path),
             "contains another run.",
-            "Choose another output, continue it with training.resume=auto, or replace it with run.overwrite=true.",
+            "Choose another output, continue it with resume=auto, or replace it with overwrite=true.",
         )
     _check_inputs(config, path)
     return run

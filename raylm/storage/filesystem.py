@@ -52,7 +52,7 @@ def check_url(path: str) -> None:
         raise DataError(
             format_path(path),
             "has no query string: raylm strips it from saved URLs because it may contain a signature.",
-            "Set the full URL again, for example data.train='https://host/file.jsonl?signature=…'.",
+            "Set the full URL again, for example data='https://host/file.jsonl?signature=…'.",
         )
     if ":" in _split_url(path)[0].rpartition("@")[0]:
         raise DataError(

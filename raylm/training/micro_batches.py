@@ -113,13 +113,13 @@ def warn_about_idle_workers(config: TrainConfig, table: TokenTable, order: Batch
     if idle_ratio <= MAX_QUIET_IDLING:
         return
     if batch_size := advise_batch_size(table, order, options):
-        remedy = f"To keep them busy, set training.global_batch_size={batch_size} in a new run."
+        remedy = f"To keep them busy, set global_batch_size={batch_size} in a new run."
     else:
         while estimate_packing(table, order, options).idle_ratio > MAX_QUIET_IDLING:
             options = replace(options, world_size=options.world_size // 2)
         num_workers = options.world_size * group_size
         remedy = (
-            f"Larger batches would leave too few steps, so set cluster.num_workers={num_workers} if the model fits."
+            f"Larger batches would leave too few steps, so set num_workers={num_workers} if the model fits."
         )
     message = "With a batch size of %d, the %d workers will be idle %.0f%% of the time. %s"
     logger.warning(message, order.global_batch_size, config.cluster.max_workers, 100 * idle_ratio, remedy)
@@ -152,7 +152,7 @@ def warn_about_small_micro_batches(table: TokenTable, order: BatchOrder, options
     if cost > MAX_QUIET_COST:
         logger.warning(
             "Long shared prefixes fill the micro-batches, so training computes %.1f times as many tokens as it would "
-            "with training.micro_batch_tokens=%d. Set that if you have the memory.",
+            "with micro_batch_tokens=%d. Set that if you have the memory.",
             cost,
             larger.max_tokens,
         )
@@ -170,8 +170,8 @@ def warn_about_split_turns(config: TrainConfig, table: TokenTable, obstacle: str
     if not obstacle or cost <= MAX_QUIET_COST:
         return
     remedy = (
-        "Use a template that keeps earlier turns, such as data.template=qwen2_5 for Qwen models, or train only the "
-        "last turn with data.loss_on=last_assistant."
+        "Use a template that keeps earlier turns, such as template=qwen2_5 for Qwen models, or train only the "
+        "last turn with loss_on=last_assistant."
     )
     if obstacle == find_setting_obstacle(config):
         remedy = "Remove that setting to compute each history once."

@@ -21,7 +21,7 @@ from raylm.training.strategies.base import Strategy
 from raylm.training.strategies.sequence_parallel import split_micro_batches
 from raylm.utils.device import autocast
 
-LOWER_LEARNING_RATE = "Lower optimizer.learning_rate and continue with training.resume=auto."
+LOWER_LEARNING_RATE = "Lower optimizer.learning_rate and continue with resume=auto."
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,7 +98,7 @@ def train_step(
         return StepOutput(loss, metrics, math.inf, int(tokens), int(computed_tokens), int(loss_tokens))
     if not (math.isfinite(loss) and math.isfinite(grad_norm)):
         if precision == "fp16":
-            remedy = "The model overflows in fp16: continue with training.precision=fp32 training.resume=auto."
+            remedy = "The model overflows in fp16: continue with precision=fp32 resume=auto."
         raise TrainingError(
             f"step {step}",
             f"the loss is {loss} and the gradient norm is {grad_norm}; the weights were not updated.",

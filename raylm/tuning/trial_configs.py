@@ -175,7 +175,7 @@ class TrialConfigs:
         if resources.gpus_per_worker and resources.gpus_per_worker < 1 and workers > 1:
             raise ConfigError(
                 "resources.gpus_per_worker",
-                f"{resources.gpus_per_worker:g} conflicts with cluster.num_workers={workers}: a trial's workers cannot "
+                f"{resources.gpus_per_worker:g} conflicts with num_workers={workers}: a trial's workers cannot "
                 "share a GPU.",
                 "Set gpus_per_worker=1.",
             )

@@ -52,7 +52,7 @@ def check_fp16(*, on_gpu: bool) -> None:
         raise ConfigError(
             "training.precision",
             "fp16 needs a GPU: it is too slow on CPUs.",
-            "Set training.precision=auto.",
+            "Set precision=auto.",
         )
 
 

@@ -127,7 +127,7 @@ def test_too_little_memory(config: TrainConfig, step: int) -> None:
     with pytest.raises(TrainingError, match="memory") as caught:
         train(config, callbacks=[Fails(step, torch.OutOfMemoryError("CUDA out of memory."))])
     changes = re.findall(r"\b(?:training|cluster)\.\w+=\w+", caught.value.remedy)
-    assert "training.gradient_checkpointing=true" in changes
+    assert "gradient_checkpointing=true" in changes
     follow(caught.value, config, *changes)
 
 

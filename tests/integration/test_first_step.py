@@ -51,9 +51,9 @@ def test_the_printed_command_works(
         assert main(["train", *settings, *start]) == 2
     failure = RunDir(tmp_path / "my run").failure.read_text()
     assert "no kernel image" in failure
-    assert "model.attention=sdpa" in failure
+    assert "attention=sdpa" in failure
     _, *words = shlex.split(capsys.readouterr().err.splitlines()[-1])
-    assert [word for word in words if "attention=" in word] == ["model.attention=sdpa"]
+    assert [word for word in words if "attention=" in word] == ["attention=sdpa"]
     assert main(words) == 0
     assert read_latest_metrics(tmp_path / "my run")["step"] == 2
 
@@ -106,5 +106,5 @@ def test_a_hanging_first_collective_ends_the_run(
     assert isinstance(caught.value.__cause__, torch.distributed.DistBackendError)
     phases = {event["phase"] for event in read_events(tmp_path / "my run")}
     assert phases.isdisjoint({Phase.RESTARTING_WORKERS, Phase.LOADING_MODEL})
-    assert "cluster.num_workers=1" in caught.value.overrides
+    assert "num_workers=1" in caught.value.overrides
     assert train(None, [*settings, *caught.value.overrides]).steps == 2

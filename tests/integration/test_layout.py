@@ -126,5 +126,5 @@ def test_running_out_of_memory_names_settings_that_need_less(settings: dict[str,
     write_rows(tmp_path / "rows.jsonl", [{"input_ids": [5 + number] * 200} for number in range(8)])
     with pytest.raises(HostMemoryError) as caught:
         in_process.train(settings | {"method": "full", "use_gpu": False}, callbacks=[Allocate()])
-    assert "training.gradient_checkpointing=true" in caught.value.remedy
-    assert "training.gradient_checkpointing=true" in RunDir(tmp_path / "run").failure.read_text()
+    assert "gradient_checkpointing=true" in caught.value.remedy
+    assert "gradient_checkpointing=true" in RunDir(tmp_path / "run").failure.read_text()

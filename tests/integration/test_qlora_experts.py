@@ -101,7 +101,7 @@ def test_the_gradient_check_finds_a_wrong_product(model: Path, tmp_path: Path, m
         run_in_process(config, Rows(), stop_after=0)
     assert caught.value.where == str(model)
     first_advice = advise(model, tmp_path, *QLORA)
-    assert "training.method=lora" in advise(model, tmp_path, *QLORA, *first_advice)
+    assert "method=lora" in advise(model, tmp_path, *QLORA, *first_advice)
 
 
 @pytest.mark.parametrize("expert_rank", [pytest.param(0, marks=SLOW), 2])

@@ -201,7 +201,7 @@ def test_gradients_pass_after_a_forward_without(model_dir: Path, monkeypatch: py
 def test_a_model_without_linear_modules_is_refused() -> None:
     with torch.device("meta"):
         gpt2 = AutoModelForCausalLM.from_config(GPT2Config(n_embd=32, n_layer=2, n_head=4))
-    with pytest.raises(ModelError, match=r"no linear modules in its decoder blocks.*Set training.method=lora"):
+    with pytest.raises(ModelError, match=r"no linear modules in its decoder blocks.*Set method=lora"):
         check_quantizable(gpt2)
 
 

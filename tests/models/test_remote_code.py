@@ -148,7 +148,7 @@ def test_token_ids_beyond_the_embedding_name_the_converter(model: Path) -> None:
 @pytest.mark.integration
 def test_code_that_only_knows_eager_attention_trains_and_exports(model: Path, tmp_path: Path) -> None:
     require_code(model, AFTER_INIT + "{'eager': 0, 'sdpa': 1}[self.config._attn_implementation]")
-    with pytest.raises(ModelError, match=r"model\.attention=eager"):
+    with pytest.raises(ModelError, match=r"attention=eager"):
         train(make_run(model))
     train(make_run(model, "model.attention=eager", "export.enabled=true"))
     assert (tmp_path / "run/export/own.py").is_file()

@@ -62,6 +62,6 @@ def test_large_models_stay_near_published_recipes(method: str, objective: str, w
 @pytest.mark.parametrize("name", ["apollo", "galore"])
 def test_a_low_rank_optimizer_does_not_multiply_the_rate_of_lora(name: str) -> None:
     settings = {"model.path": "m", "data.train": "d", "optimizer.name": name}
-    with pytest.raises(ConfigError, match=r"Set training\.method=full"):
+    with pytest.raises(ConfigError, match=r"Set method=full"):
         check_optimizer_use(load_config(TrainConfig, settings))
     check_optimizer_use(load_config(TrainConfig, settings, ["training.method=full"]))

@@ -78,7 +78,7 @@ def test_folders_can_be_links_to_another_disk(tmp_path: Path) -> None:
 def test_a_run_that_replaced_another_continues_from_its_own_configuration(tmp_path: Path) -> None:
     _open(tmp_path / "run", "run.overwrite=true")
     assert (
-        load_config(TrainConfig, tmp_path / "run" / "config.yaml", ["training.resume=auto"]).training.resume == "auto"
+        load_config(TrainConfig, tmp_path / "run" / "config.yaml", ["resume=auto"]).training.resume == "auto"
     )
 
 
@@ -189,7 +189,7 @@ def test_relative_folders_in_a_job_need_a_storage_path(monkeypatch: pytest.Monke
     monkeypatch.setenv("RAY_JOB_CONFIG_JSON_ENV_VAR", "{}")
     with pytest.raises(RunDirError, match="a Ray job runs in a temporary folder"):
         locate_run_dir(_config("runs/a"))
-    assert locate_run_dir(_config("runs/a", f"run.storage_path={tmp_path}")) == tmp_path / "runs/a"
+    assert locate_run_dir(_config("runs/a", f"storage_path={tmp_path}")) == tmp_path / "runs/a"
     with pytest.raises(RunDirError, match="is not absolute"):
         locate_run_dir(_config("runs/a", "run.storage_path=shared"))
 

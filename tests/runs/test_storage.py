@@ -217,7 +217,7 @@ def test_a_node_with_another_cache_folder_can_export(
     train: Train, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     before_step(monkeypatch, 1, lambda: monkeypatch.setenv("HF_HOME", str(tmp_path / "other-node")))
-    assert train("training.max_steps=1").export_dir == f"{URI}/export"
+    assert train("max_steps=1").export_dir == f"{URI}/export"
     assert read_attempts(parse_path(URI))[0].settings["run"]["output"] == "one"
 
 

@@ -195,7 +195,7 @@ def test_results_are_not_replaced_because_the_checkpoints_are_deleted(start: Sta
     (run.path / result).write_text("500")
     before = read_files(run.path)
     with pytest.raises(
-        RunDirError, match=r"but no checkpoint to continue from.*run\.overwrite=true training\.resume=null"
+        RunDirError, match=r"but no checkpoint to continue from.*overwrite=true resume=null"
     ):
         start({"training.resume": resume})
     assert read_files(run.path) == before
@@ -211,7 +211,7 @@ def test_results_in_object_storage_are_not_replaced_either(
     monkeypatch.setenv("HF_HOME", str(tmp_path))
     bucket.put_object(Key="runs/run/.raylm-run", Body=b"")
     bucket.put_object(Key="runs/run/export/config.json", Body=b"{}")
-    with pytest.raises(RunDirError, match=r"s3://data/runs/run: .*run\.overwrite=true"):
+    with pytest.raises(RunDirError, match=r"s3://data/runs/run: .*overwrite=true"):
         start({"run.storage_path": "s3://data/runs"}, changes)
 
 

@@ -74,6 +74,6 @@ def test_patterns_that_cannot_be_meant_are_refused(tiny_model_dir: Path, tmp_pat
     with pytest.raises(ModelError, match="freezes all parameters"):
         freeze(structure, ["model."])
     with pytest.raises(
-        ConfigError, match=r"can't be combined with training\.method=lora, which does not train the base weights"
+        ConfigError, match=r"can't be combined with method=lora, which does not train the base weights"
     ):
         make_config(tiny_model_dir, tmp_path, "training.freeze=[norm]", "training.method=lora")

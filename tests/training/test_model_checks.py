@@ -89,7 +89,7 @@ def test_no_weights_of_a_hub_model_are_downloaded(
     model = Path("team/base")
     settings = (*LORA, f"model.revision={commit}")
     assert "has probably not learned <|im_end|>" in check(model, *settings)
-    assert check(model, *settings, "data.template=deepseek") == ""
+    assert check(model, *settings, "template=deepseek") == ""
     config = make_config(model, tmp_path / "run", f"data.train={write_dataset(PAIRS)}", *settings)
     raylm.plan(config, tokens_per_second=1)
     assert not try_to_load_from_cache("team/base", "model.safetensors", revision=commit)
@@ -98,8 +98,8 @@ def test_no_weights_of_a_hub_model_are_downloaded(
 
 
 def test_a_base_model_can_have_a_chat_template(check: Check, tiny_model_dir: Path, tmp_path: Path) -> None:
-    assert "has not learned" in check(build_base_model(tmp_path / "base", template=CHATML), "training.method=lora")
-    assert check(tiny_model_dir, "training.method=lora") == ""
+    assert "has not learned" in check(build_base_model(tmp_path / "base", template=CHATML), "method=lora")
+    assert check(tiny_model_dir, "method=lora") == ""
 
 
 @pytest.mark.parametrize(
@@ -117,7 +117,7 @@ def test_plain_text_needs_no_end_token_of_the_template(
 ) -> None:
     (tmp_path / "plain.jsonl").write_text(json.dumps(row))
     base = build_base_model(tmp_path / "base", template=CHATML)
-    assert ("has not learned" in check(base, "training.method=lora", f"data.train={tmp_path}/plain.jsonl")) is warns
+    assert ("has not learned" in check(base, "method=lora", f"data={tmp_path}/plain.jsonl")) is warns
 
 
 @pytest.mark.parametrize("tied", [True, False])
@@ -173,10 +173,10 @@ def test_different_end_tokens_of_model_and_teacher_are_reported(
     teacher = f"objective.teacher={tiny_model_dir}"
     warnings = check(base, *ONLINE, teacher, "data.template=chatml")
     assert "ends completions with <|im_end|>, but the model with <|endoftext|>" in warnings
-    assert "First train the model with objective.name=sft or distill" in warnings
-    assert "ends completions" not in check(base, "objective.name=distill", teacher, "data.template=chatml")
-    assert "Use a chat template" in check(base, "objective.name=distill", teacher, "data.template=deepseek")
-    assert "ends completions" not in check(base, *ONLINE, f"objective.teacher={base}", "data.template=deepseek")
+    assert "First train the model with objective=sft or distill" in warnings
+    assert "ends completions" not in check(base, "objective=distill", teacher, "template=chatml")
+    assert "Use a chat template" in check(base, "objective=distill", teacher, "template=deepseek")
+    assert "ends completions" not in check(base, *ONLINE, f"objective.teacher={base}", "template=deepseek")
     first = ["data.template=chatml", "export.enabled=true", "training.max_steps=1"]
     run_in_process(make_config(base, tmp_path / "sft", *first), Rows())
     assert "ends completions" not in check(tmp_path / "sft/export", *ONLINE, teacher)
@@ -187,7 +187,7 @@ def test_a_teachers_exported_system_prompt_is_reported(check: Check, tiny_model_
     (teacher / "chat_template.jinja").write_text(set_default_system(CHATML, "Be brief."))
     settings = ["objective.name=distill", f"objective.teacher={teacher}"]
     assert "runs without its own system prompt" in check(tiny_model_dir, *settings)
-    assert "objective.teacher" not in check(tiny_model_dir, *settings, "data.system=Be brief.")
+    assert "objective.teacher" not in check(tiny_model_dir, *settings, "system=Be brief.")
 
 
 def test_engines_stop_at_the_end_of_the_template_also_without_datasets() -> None:

@@ -129,7 +129,7 @@ def test_a_trial_that_runs_out_of_memory_gets_the_planners_advice(start: Start, 
     running = start(Trial(0, {}), {"training.callbacks": [f"{file}:Hungry"], **settings})
     with pytest.raises(HostMemoryError) as caught:
         running.advance()
-    assert "training.micro_batch_tokens=1024" in caught.value.remedy
+    assert "micro_batch_tokens=1024" in caught.value.remedy
 
 
 @pytest.fixture

@@ -117,7 +117,7 @@ def check_first_rows(
                 raise DataError(first.where, *problem)
         if first.reason == DropReason.MALFORMED and on_bad_row != "quarantine":
             is_general = first.index < 0 or first.has_wrong_layout  # concerns all rows
-            remedy = "" if is_general else "Fix the row, or set data.on_bad_row=quarantine."
+            remedy = "" if is_general else "Fix the row, or set on_bad_row=quarantine."
             raise DataError(first.where, first.problem, remedy)
 
 

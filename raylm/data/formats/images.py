@@ -163,7 +163,7 @@ class ImageTokenExpander:
             if num_placeholders != len(expected):
                 raise RowProblem(
                     f"has {len(expected)} images, but its chat template writes {num_placeholders}.",
-                    "Set data.template=auto, and remove control tokens from the text.",
+                    "Set template=auto, and remove control tokens from the text.",
                 )
             remaining = iter(expected)
             parts: list[Segment] = []
@@ -182,7 +182,7 @@ class ImageTokenExpander:
     def _locate(self, reference: str, dataset: str) -> str:
         """Returns the location of an image. Training opens only locations that this method has returned."""
         if not self._allow_paths and not reference.startswith("data:"):
-            problem = "names an image by a path or URL, which data.allow_image_paths=false forbids."
+            problem = "names an image by a path or URL, which allow_image_paths=false forbids."
             raise RowProblem(problem, "Write the image as a data: URL.")
         return locate_image(reference, dataset)
 

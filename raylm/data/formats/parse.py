@@ -312,7 +312,7 @@ def _attach_images(row: ParsedRow, images: Sequence[JsonValue] | None) -> Parsed
         completions = [*row.fields["chosen"], *row.fields["rejected"]]
     if key is None or any("images" in message for message in completions):
         problem = "has images, which are supported only in conversations and in preference prompts."
-        raise RowProblem(problem, "Convert it to one of these (objective.name=sft or dpo), or set 'columns.images=[]'.")
+        raise RowProblem(problem, "Convert it to one of these (objective=sft or dpo), or set 'columns.images=[]'.")
     value = {**row.fields, key: place_images(row.fields[key], images or [])}
     if row.kind == "conversation":
         return ParsedRow("image_text", value)

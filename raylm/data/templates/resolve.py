@@ -95,7 +95,7 @@ def _suggest_preset(tokenizer: "PreTrainedTokenizerBase", marked: str) -> str:
             ).ratio()
     if not similarities:
         return "No preset supports it with this tokenizer."
-    return f"Set data.template={max(similarities, key=similarities.__getitem__)}, which supports it."
+    return f"Set template={max(similarities, key=similarities.__getitem__)}, which supports it."
 
 
 def _find_missing_tokens(preset: Preset, tokenizer: "PreTrainedTokenizerBase") -> list[str]:

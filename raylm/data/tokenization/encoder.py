@@ -164,7 +164,7 @@ class Encoder:
             name = next(segment.text for segment in row if segment.literal)
             return RowProblem(
                 f"contains the control token {name}, and this tokenizer cannot keep it as text.",
-                "Remove it, or set data.allow_special_tokens=true.",
+                "Remove it, or set allow_special_tokens=true.",
             )
         return self._encode_in_fragments(row)
 

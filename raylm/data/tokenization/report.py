@@ -30,8 +30,8 @@ from raylm.utils.formatting import format_count, split_sentences
 
 logger = logging.getLogger(__name__)
 
-FIX_ROW = "Fix the row, or set data.on_bad_row=quarantine."
-_SKIP_BUG = "To skip such rows until it's fixed, set data.on_bad_row=quarantine."
+FIX_ROW = "Fix the row, or set on_bad_row=quarantine."
+_SKIP_BUG = "To skip such rows until it's fixed, set on_bad_row=quarantine."
 _FIX_LENGTH = "To use longer rows, raise data.max_seq_len or change data.truncation."
 _MAX_DROPPED_RATIO = 0.05
 _MIN_JUDGED_ROWS = 100
@@ -226,7 +226,7 @@ class DataReport:
                 advice += " To skip these rows, raise data.max_bad_ratio."
             raise DataError(
                 f"{where}: {source.path}" if len(self.sources) > 1 else where,
-                f"{num_bad} of {num_rows} rows are rejected ({reasons}), more than data.max_bad_ratio={max_bad_ratio}.",
+                f"{num_bad} of {num_rows} rows are rejected ({reasons}), more than max_bad_ratio={max_bad_ratio}.",
                 remedy or advice,
             )
 

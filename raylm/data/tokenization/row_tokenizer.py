@@ -225,7 +225,7 @@ class RowTokenizer:
         if rendered.conversations.kind == PAIRS and np.array_equal(first.input_ids, second.input_ids):
             limit = self._max_seq_len
             is_truncated = any(len(tokens.input_ids) > limit for tokens in encoded if isinstance(tokens, TokenSequence))
-            where = f" within data.max_seq_len={limit}" if is_truncated else ""
+            where = f" within max_seq_len={limit}" if is_truncated else ""
             raise UnusedRow(DropReason.EQUAL, f"has identical chosen and rejected completions{where}.")
         joined = TokenSequence(
             np.concatenate([first.input_ids, second.input_ids]),
@@ -258,7 +258,7 @@ class RowTokenizer:
                 kept += self._truncate_sequence(segments, tokens, row, file)
         kept = [tokens for tokens in kept if np.count_nonzero(tokens.loss_mask)]
         if not kept and longest > limit:
-            raise UnusedRow(DropReason.TOO_LONG, f"has {longest} tokens, more than data.max_seq_len={limit}.", longest)
+            raise UnusedRow(DropReason.TOO_LONG, f"has {longest} tokens, more than max_seq_len={limit}.", longest)
         if not kept:
             raise UnusedRow(DropReason.NO_LOSS, "has no tokens to train on.")
         omitted = row.omitted
@@ -270,7 +270,7 @@ class RowTokenizer:
             omitted.append("the first token of a completion, which contains the end of its prompt")
         if any(segment.literal for sequence in rendering.sequences for segment in sequence):
             omitted.append(
-                "Control tokens in texts stay text unless data.allow_special_tokens=true. Servers hide control "
+                "Control tokens in texts stay text unless allow_special_tokens=true. Servers hide control "
                 "tokens, so add tags that answers should show with `raylm vocab extend --tokens`, not --special."
             )
         return _TokenizedRow(kept, omitted, has_split_turns=len(encoded) > 1)

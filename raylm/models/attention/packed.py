@@ -104,7 +104,7 @@ def check_attention(name: str, *, on_gpu: bool) -> None:
     spec = ATTENTIONS.get(name)
     if spec is not None and spec.not_on_cpu and not on_gpu:
         raise ModelError(
-            f"model.attention={name}", f"needs a CUDA device: {spec.not_on_cpu}.", "Set model.attention=auto."
+            f"attention={name}", f"needs a CUDA device: {spec.not_on_cpu}.", "Set attention=auto."
         )
 
 
@@ -118,14 +118,14 @@ def resolve_attention(name: str, device: torch.device, traits: AttentionTraits |
     if name == "auto":
         name = _select_fastest(device, traits)
     check_attention(name, on_gpu=device.type == "cuda")
-    remedy = "Set model.attention=auto."
+    remedy = "Set attention=auto."
     if missing := _find_missing_requirement(name, device, traits):
-        raise ModelError(f"model.attention={name}", f"needs {missing}.", remedy)
+        raise ModelError(f"attention={name}", f"needs {missing}.", remedy)
     spec = ATTENTIONS[name]
     if spec.package and (missing := find_package_problem(spec.package, spec.module)):
         if spec.package == "flash-attn" and not has_package(spec.package):  # suggest_extra's command can't compile it
-            remedy = "Install the `flash-attn` extra (see docs/installation.md), or set model.attention=auto."
-        raise ModelError(f"model.attention={name}", f"needs {missing}.", remedy)
+            remedy = "Install the `flash-attn` extra (see docs/installation.md), or set attention=auto."
+        raise ModelError(f"attention={name}", f"needs {missing}.", remedy)
     logger.debug("attention: %s", name)
     if name == "flex_attention":  # after 8 variants of masks and lengths, PyTorch would run it without its kernel
         raise_recompile_limit()
@@ -146,7 +146,7 @@ def _select_fastest(device: torch.device, traits: AttentionTraits) -> str:
         if not spec.package or not (missing := find_package_problem(spec.package, spec.module)):
             return name
         if has_package(spec.package):
-            logger.warning("model.attention=auto is skipping %s: it needs %s.", name, missing)
+            logger.warning("attention=auto is skipping %s: it needs %s.", name, missing)
     return "eager"
 
 

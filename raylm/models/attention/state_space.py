@@ -246,7 +246,7 @@ def _call_kernel(kernel: Callable[..., Any], boundaries: _Boundaries, *inputs: T
             cu_seqlens_cpu=boundaries.cu_seqlens_cpu,
         )
     except Exception as error:  # keeps its type: gradient checkpointing and the out-of-memory advice depend on it
-        error.add_note("flash-linear-attention's kernel failed. With model.attention=segments, raylm doesn't use it.")
+        error.add_note("flash-linear-attention's kernel failed. With attention=segments, raylm doesn't use it.")
         raise
 
 

@@ -123,7 +123,7 @@ def check_new_tokens(hf_config: "PreTrainedConfig", name: str) -> range:
     """Returns the ids of new tokens. Raises ModelError if the configuration of the model names none."""
     new_token_ids = get_new_token_ids(hf_config)
     if new_token_ids is None:
-        raise ModelError(name, "has no new tokens.", "Add some with raylm vocab extend, or set training.method=full.")
+        raise ModelError(name, "has no new tokens.", "Add some with raylm vocab extend, or set method=full.")
     return new_token_ids
 
 
@@ -162,7 +162,7 @@ def _list_trainable_token_layers(model: "PreTrainedModel") -> list[str]:
         raise ModelError(
             model.name_or_path,
             "its output layer has a bias, so individual tokens cannot be trained.",
-            "Set training.method=full, or lora.trainable_tokens=false without lora.trainable_token_indices.",
+            "Set method=full, or lora.trainable_tokens=false without lora.trainable_token_indices.",
         )
     return list_embedding_layers(model)
 
@@ -177,14 +177,14 @@ def _check_heads(model: "PreTrainedModel", config: LoraConfig) -> None:
             raise ModelError(
                 "lora.target_modules",
                 f"{name} is the output layer, which the loss computes without adapters.",
-                "Remove it, or set training.method=full to train it.",
+                "Remove it, or set method=full to train it.",
             )
         is_tied = module in (embedding, head) and embedding.weight is get_head(model).weight
         if is_tied and matches_target(name, config.modules_to_save):
             raise ModelError(
                 "lora.modules_to_save",
                 f"{name} is tied: embedding and output layer share a matrix, which a copy would separate.",
-                "Remove it, or set training.method=full.",
+                "Remove it, or set method=full.",
             )
 
 

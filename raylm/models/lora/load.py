@@ -103,7 +103,7 @@ def continue_adapter(model: "PreTrainedModel", config: LoraConfig) -> "PeftModel
         raise ModelError(
             str(folder),
             "is an adapter for a reward model, but the run trains a language model.",
-            "Set objective.name=reward, or use another adapter.",
+            "Set objective=reward, or use another adapter.",
         )
     peft_config.lora_dropout = config.dropout
     new_token_ids = get_new_token_ids(model.config)

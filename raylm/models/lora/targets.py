@@ -75,7 +75,7 @@ def select_targets(model: "PreTrainedModel", config: LoraConfig, *, vision_tower
     others = [name for name in linear if matches_target(name, entries) and name not in modules]
     experts = _list_expert_matrices(model) if config.expert_rank else []
     if not (modules or others or experts):
-        raise ModelError("lora.target_modules", "the model has no module to adapt.", "Set training.method=full.")
+        raise ModelError("lora.target_modules", "the model has no module to adapt.", "Set method=full.")
     _check_patterns(config, modules, [*others, *experts])
     if others and (config.dropout or config.use_dora):
         raise ModelError(

@@ -124,9 +124,9 @@ def read_meta(path: AnyPath) -> CheckpointMeta:
     """Reads checkpoint.json. Raises CheckpointError if the checkpoint is missing, incomplete or has another format."""
     raw = _read_if_complete(path)
     if raw is None and not path.is_dir():
-        raise CheckpointError(str(path), "there is no such checkpoint.", "Set training.resume=auto or a step-… folder.")
+        raise CheckpointError(str(path), "there is no such checkpoint.", "Set resume=auto or a step-… folder.")
     if raw is None:
-        raise CheckpointError(str(path), "is not a complete checkpoint.", "Choose another with training.resume=PATH.")
+        raise CheckpointError(str(path), "is not a complete checkpoint.", "Choose another with resume=PATH.")
     if raw["format"] != FORMAT:
         raise CheckpointError(str(path), OTHER_FORMAT_PROBLEM, OTHER_FORMAT_REMEDY)
     attempts = tuple(map(Attempt.from_json, raw["attempts"]))

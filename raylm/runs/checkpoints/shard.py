@@ -195,7 +195,7 @@ class ShardReader:
         return CheckpointError(
             str(self._path.parent),
             f"{self._path.name} is damaged: its checksum doesn't match.",
-            "Delete the folder so that training.resume=auto uses an older checkpoint.",
+            "Delete the folder so that resume=auto uses an older checkpoint.",
         )
 
 

@@ -160,7 +160,7 @@ class CheckpointWriter:
             self._error = CheckpointError(
                 str(target),
                 f"cannot be written: {str(error).rstrip('.')}.",
-                f"Earlier checkpoints are kept. {remedy} and continue with training.resume=auto.",
+                f"Earlier checkpoints are kept. {remedy} and continue with resume=auto.",
             )
 
     def _name_shard(self, rank: int) -> str:

@@ -117,7 +117,7 @@ def join_uploaders(uploaders: Sequence["Uploader"]) -> None:
     for uploader in uploaders:
         uploader.join(max(0.0, deadline - time.monotonic()))
         if uploader.is_alive() or uploader.problem:
-            effect = f"To send them, continue the run with output={uploader.run_dir} training.resume=auto"
+            effect = f"To send them, continue the run with output={uploader.run_dir} resume=auto"
             logger.warning(
                 "metrics.report_to: %s is missing metrics from %s. %s", uploader.tracker_name, uploader.run_dir, effect
             )

@@ -171,14 +171,14 @@ def _list_paths(run: Run) -> list[ComputePath]:
 def _judge(run: Run, difference: GradientDifference | None) -> str:
     """Returns a warning, or an empty string if the gradients agree. Raises KernelError for a gross difference."""
     attention = choose_reference_attention(unwrap_model(run.model))
-    advice = f"If the loss looks wrong, compare a few steps with model.attention={attention} training.fast_layers=false"
+    advice = f"If the loss looks wrong, compare a few steps with attention={attention} fast_layers=false"
     if difference is None:
         return f"the gradients were not checked: the test batch's gradients are not finite in {run.precision}"
     if difference.may_be_rounding:
         reason = f"{_describe(difference)}, but rounding alone also has a large effect, so training continues"
         return f"the gradients could not be checked: {reason}. {advice}"
     if difference.size > GROSS_DIFFERENCE:
-        remedy = "If you suspect a false alarm, training.check_gradients=false skips this check."
+        remedy = "If you suspect a false alarm, check_gradients=false skips this check."
         raise KernelError(run.config.model.path, f"{_describe(difference)}.", remedy)
     if difference.size > GRADIENT_TOLERANCE[run.precision]:
         return f"{_describe(difference)}. This may be rounding, so training continues. {advice}"

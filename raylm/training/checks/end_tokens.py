@@ -180,7 +180,7 @@ def _select_frozen_tokens(config: TrainConfig, model_config: "PretrainedConfig",
 
 
 def _describe_remedy(config: TrainConfig, token_ids: list[int], eos_token_id: int | None) -> str:
-    remedy = "Train the output layer: set training.method=full, and do not list the layer in training.freeze."
+    remedy = "Train the output layer: set method=full, and do not list the layer in training.freeze."
     if config.method.adapter:
         lora = config.lora
         indices = ",".join(map(str, sorted({*token_ids, *lora.trainable_token_indices})))
@@ -188,7 +188,7 @@ def _describe_remedy(config: TrainConfig, token_ids: list[int], eos_token_id: in
         remedy = f"{verb} 'lora.trainable_token_indices=[{indices}]', and serve the exported model, not the adapter."
     if eos_token_id is None or eos_token_id in token_ids:
         return remedy
-    return f"{remedy} Or use a template that ends completions with the model's own end token: data.template=deepseek."
+    return f"{remedy} Or use a template that ends completions with the model's own end token: template=deepseek."
 
 
 def _read_output_embeddings(

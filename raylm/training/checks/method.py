@@ -80,10 +80,10 @@ def check_compiler() -> None:
         raise ConfigError(
             "training.compile",
             "no C++ compiler was found on this machine.",
-            "Install g++, or set training.compile=false.",
+            "Install g++, or set compile=false.",
         ) from None
     if not Path(sysconfig.get_path("include"), "Python.h").is_file():
-        remedy = "Install python3-dev, or set training.compile=false."
+        remedy = "Install python3-dev, or set compile=false."
         raise ConfigError("training.compile", "Python's headers weren't found on this machine.", remedy)
 
 
@@ -95,7 +95,7 @@ def _check_expert_adapters(config: TrainConfig, model: "PeftModel") -> None:
         return
     if get_optimizer_spec(config.optimizer.name).mixes_rows:
         problem = "would treat all expert adapters in a layer as one matrix."
-        remedy = "Set optimizer.name=adamw, or lora.expert_rank=0."
-        raise ConfigError(f"optimizer.name={config.optimizer.name}", problem, remedy)
+        remedy = "Set optimizer=adamw, or lora.expert_rank=0."
+        raise ConfigError(f"optimizer={config.optimizer.name}", problem, remedy)
     rank = layers[0].r[model.active_adapter]
     logger.info("Each expert gets adapters of rank %d. Serve the exported model, not the adapter.", rank)

@@ -100,7 +100,7 @@ def _check_teacher(config: TrainConfig, model_config: "PretrainedConfig", tokeni
         return
     remedy = "Use a chat template that ends completions like the teacher, or another teacher."
     if teacher_ends & template_ends:
-        remedy = "First train the model with objective.name=sft or distill and this template, then use its export."
+        remedy = "First train the model with objective=sft or distill and this template, then use its export."
     logger.warning(
         "objective.teacher: %s ends completions with %s, but the model with %s. The teacher makes the model's end "
         "token less likely, so completions may not end. %s",
@@ -121,7 +121,7 @@ def _check_vocabulary(path: str, vocabulary: dict[str, int], teacher_vocabulary:
             f"has a different vocabulary from the model, whose token {vocabulary[token]} is {token!r}, so their "
             "probabilities cannot be compared.",
             f"Train on its completions instead: `raylm generate {path} data=PROMPTS output=completions.jsonl`, then "
-            "`raylm train` with data.train=completions.jsonl and without the objective section.",
+            "`raylm train` with data=completions.jsonl and without the objective section.",
         )
     additional = sorted(teacher_vocabulary.keys() - vocabulary.keys(), key=teacher_vocabulary.__getitem__)
     if additional:

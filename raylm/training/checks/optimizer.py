@@ -71,7 +71,7 @@ def check_own_optimizer(config: TrainConfig) -> None:
         with _refuse(config, "doesn't work with DDP, which reuses the gradients' memory", "Clone any that it keeps."):
             _compare(_DdpLoop(config).train(freezes=freezes), expected)
     elif config.strategy != "single":
-        remedy = "Update each parameter on its own, and skip any whose grad is None. Or set training.strategy=ddp."
+        remedy = "Update each parameter on its own, and skip any whose grad is None. Or set strategy=ddp."
         with _refuse(config, f"doesn't work with {config.strategy}, which updates a few weights at a time", remedy):
             _compare(_ShardedLoop(config).train(freezes=freezes), expected)
 

@@ -49,7 +49,7 @@ _MAX_CALLS = 256
 _MAX_RETRIES = 3
 _SAMPLING_TOLERANCE = 3
 """Standard deviations of slack for `data.max_bad_ratio`, so that chance doesn't stop a run that's just within it."""
-_SKIP_ROW = "Set data.on_bad_row=quarantine to skip it. A changed file needs a new run."
+_SKIP_ROW = "Set on_bad_row=quarantine to skip it. A changed file needs a new run."
 
 
 @contextmanager

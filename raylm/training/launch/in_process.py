@@ -38,7 +38,7 @@ def train_in_process(job: WorkerJob, data: WorkerData) -> WorkerResult:
     from raylm.utils.device import check_gpu, release_freed_memory
 
     if job.resources.use_gpu:
-        check_gpu("cluster.use_gpu", "Or set cluster.use_gpu=false.")
+        check_gpu("cluster.use_gpu", "Or set use_gpu=false.")
         device = torch.device("cuda", 0)  # Ray hides the node's other GPUs
     else:
         device = torch.device("cpu")

@@ -155,7 +155,7 @@ def _list_free_nodes(nodes: Sequence[Node]) -> list[Node]:
 def _make_worker_demand(cluster: ClusterConfig, resources: Resources) -> Demand:
     remedy = "Reduce cluster.num_workers or cluster.cpus_per_worker, or use a larger cluster."
     if resources.use_gpu:
-        remedy = "Reduce the number of workers, or set cluster.use_gpu=false."
+        remedy = "Reduce the number of workers, or set use_gpu=false."
     count = cluster.min_workers
     return Demand("worker", count, resources.per_worker, cluster.placement, "cluster.num_workers", remedy, count)
 

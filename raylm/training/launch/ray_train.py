@@ -172,7 +172,7 @@ def collect_result(job: WorkerJob, fitted: "Result") -> WorkerResult:
     result: WorkerResult | None = fitted.return_value
     if result is None:
         problem = "Ray Train stopped the workers before they finished."
-        raise TrainingError(str(job.run_dir.store), problem, "Continue with training.resume=auto.")
+        raise TrainingError(str(job.run_dir.store), problem, "Continue with resume=auto.")
     wait_for_results(job.run_dir, partial(retry, _find_missing_result, job, result))
     return result
 
@@ -245,7 +245,7 @@ class _StartTimeout:
             )
         if waited_s > _SHORT_WAIT_S and (self._run_dir / STOP_FILE).exists():
             problem = f"the run was asked to stop while waiting for {self._needed}."
-            raise ClusterError("cluster.num_workers", problem, "Continue with training.resume=auto.")
+            raise ClusterError("cluster.num_workers", problem, "Continue with resume=auto.")
         if waited_s > _SHORT_WAIT_S and not self._is_reported:
             self._is_reported = True
             EventsWriter(self._run_dir).write(Phase.WAITING_FOR_WORKERS, label=f"waiting for {self._needed}")
@@ -282,7 +282,7 @@ def _configure_process_group(config: TrainConfig, resources: Resources) -> "Torc
 def _check_worker_gpu() -> None:
     from raylm.utils.device import check_gpu
 
-    check_gpu("cluster.use_gpu", "Or set cluster.use_gpu=false.")
+    check_gpu("cluster.use_gpu", "Or set use_gpu=false.")
 
 
 def free_placement_group(run: RunDir) -> None:
@@ -352,7 +352,7 @@ def _find_cause(error: Exception, job: WorkerJob) -> Exception:
     return TrainingError(
         "training",
         f"workers were lost more often than cluster.max_failures allows: {describe_lost_workers(lost, job.run_dir)}.",
-        "Fix the cause, then continue with training.resume=auto.",
+        "Fix the cause, then continue with resume=auto.",
     )
 
 

@@ -32,7 +32,7 @@ from raylm.utils.formatting import format_count, format_gib, format_labeled
 
 logger = logging.getLogger(__name__)
 
-_TRY_ANYWAY = "To try anyway, set cluster.on_shortage=warn."
+_TRY_ANYWAY = "To try anyway, set on_shortage=warn."
 
 
 def plan_layout(
@@ -139,7 +139,7 @@ def advise_when_out_of_memory(
         if _needs_new_run(settings):
             error.replace_remedy(f"To need less, start a new run with {overrides}.")
         elif settings:
-            error.replace_remedy(f"To need less, continue with {overrides} training.resume=auto.")
+            error.replace_remedy(f"To need less, continue with {overrides} resume=auto.")
         with record_failure(job.run_dir):
             raise
 
@@ -187,7 +187,7 @@ def _make_refusal(
         ", plus vLLM's share," if estimate.engine.is_shared else " alone"
     )
     if estimate.engine.required > estimate.engine.limit:
-        parts = f"vLLM's weights and its KV cache for data.max_seq_len={config.max_seq_len}"
+        parts = f"vLLM's weights and its KV cache for max_seq_len={config.max_seq_len}"
         place = f"in its share of each {device}"
         needed = estimate.engine.required
         available = estimate.engine.limit
@@ -197,7 +197,7 @@ def _make_refusal(
         available = machines.host_bytes
     workers = format_count(estimate.memory.workers, "worker")
     problem = (
-        f"doesn't fit with training.method={config.training.method} on {workers}: "
+        f"doesn't fit with method={config.training.method} on {workers}: "
         f"{parts} need {format_gib(needed)} GiB {place}, where {format_gib(available)} GiB are available."
     )
     settings: Settings = {}

@@ -32,8 +32,8 @@ from raylm.version import __version__
 
 logger = logging.getLogger(__name__)
 
-_START_AGAIN = "Choose a new output, or start over from the base model: run.overwrite=true training.resume=null."
-_NEEDS_OUTPUT = re.compile(r"training\.resume=auto|run\.overwrite=true")
+_START_AGAIN = "Choose a new output, or start over from the base model: overwrite=true resume=null."
+_NEEDS_OUTPUT = re.compile(r"resume=auto|overwrite=true")
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,7 +60,7 @@ class ResumePoint:
         """Raises CheckpointError if a run with these stored settings and inputs wouldn't continue the earlier one."""
         earlier = self.earlier
         if earlier and (changes := earlier.compare(settings, fingerprint)):
-            remedy = "Undo these changes, or start over with training.resume=null and a new output."
+            remedy = "Undo these changes, or start over with resume=null and a new output."
             if earlier.version != __version__:
                 remedy += f" If you changed nothing, continue with raylm {earlier.version}, which the run used."
             raise CheckpointError(str(self.checkpoint or run.store), f"can't be resumed: {'; '.join(changes)}.", remedy)
@@ -125,7 +125,7 @@ def find_resume_point(config: TrainConfig, run: RunDir) -> ResumePoint:
         raise CheckpointError(
             format_path(str(location)),
             f"{run.store} has its own checkpoints (newest: {newest.name}), which would get mixed with this run's.",
-            "Choose a new output, or set training.resume=auto to resume from the newest one.",
+            "Choose a new output, or set resume=auto to resume from the newest one.",
         )
     origin = hide_secrets(config.training.resume) if location else None
     unsaved = _check_without_checkpoint(run, origin)
@@ -153,7 +153,7 @@ def _check_without_checkpoint(run: RunDir, origin: str | None) -> Attempt | None
     unsaved = _find_unsaved(run)
     if unsaved and unsaved.origin != origin:
         problem = f"contains a run that started from {unsaved.origin or 'the base model'}."
-        raise RunDirError(str(run.store), problem, f"Continue it with training.resume=auto. Or: {_START_AGAIN}")
+        raise RunDirError(str(run.store), problem, f"Continue it with resume=auto. Or: {_START_AGAIN}")
     return unsaved
 
 

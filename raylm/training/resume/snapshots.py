@@ -23,7 +23,7 @@ logger = logging.getLogger(__name__)
 
 _OTHER_ROWS_REMEDY = (
     "Pass the same rows, or the path of this snapshot. To train on different rows, start a new run with "
-    "training.resume=null and a new output. Its model can be the earlier run."
+    "resume=null and a new output. Its model can be the earlier run."
 )
 
 
@@ -90,7 +90,7 @@ def _find_earlier_snapshot(data_object: DataObject, earlier: DataConfig, current
         earlier.max_rows, earlier.sample
     )
     if data_object.is_lazy and not had_same_limit:
-        problem = f"was saved with data.max_rows={earlier.max_rows or 'null'} and data.sample={earlier.sample:g}."
+        problem = f"was saved with max_rows={earlier.max_rows or 'null'} and sample={earlier.sample:g}."
         raise CheckpointError(data_object.where, problem, "Restore these settings to resume the run.")
     return sources[data_object.index].path
 

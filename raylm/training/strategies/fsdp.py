@@ -94,7 +94,7 @@ class FsdpStrategy(Strategy):
         blocks = get_decoder_blocks(module.model)
         if find_tied_linears(blocks):
             problem = "fsdp can't shard this model, because its decoder blocks share weights."
-            raise ConfigError("training.strategy", problem, "Set training.strategy=ddp.")
+            raise ConfigError("training.strategy", problem, "Set strategy=ddp.")
         embedding, head = get_untied_embeddings(module.model)
         reduce_dtype = DTYPES[self._config.choose_reduce_precision(precision, dist.get_world_size())]
         unrounded = MixedPrecisionPolicy(reduce_dtype=reduce_dtype)

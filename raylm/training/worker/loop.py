@@ -105,7 +105,7 @@ def _save_if_inputs_fail(run: Run, callbacks: Sequence[Callback], saved_step: in
         if run.step > saved_step:
             _save(run, callbacks)
         if isinstance(error, LateDataError) and run.step:
-            remedy = f"{error.remedy} Step {run.step} has a checkpoint: continue with training.resume=auto.".strip()
+            remedy = f"{error.remedy} Step {run.step} has a checkpoint: continue with resume=auto.".strip()
             raise LateDataError(error.where, error.problem, remedy) from None
         raise
 
@@ -113,13 +113,13 @@ def _save_if_inputs_fail(run: Run, callbacks: Sequence[Callback], saved_step: in
 def _describe_remedy(run: Run) -> str:
     """Returns advice for a non-finite loss or gradient in an attempt's first step, before any update has been made."""
     if run.job.start_from is None:
-        return "The base model already produces these values: try training.precision=fp32 with training.resume=auto."
+        return "The base model already produces these values: try precision=fp32 with resume=auto."
     problem = f"{run.job.start_from.name} already has these weights. Lower optimizer.learning_rate, and"
     if run.job.start_from.parent != run.job.run_dir.checkpoints:
         return f"{problem} start in a new output, from an older checkpoint (training.resume) or the base model."
     return (
         f"{problem} delete this checkpoint to continue from an older one, or start from the base model with "
-        "run.overwrite=true training.resume=null."
+        "overwrite=true resume=null."
     )
 
 

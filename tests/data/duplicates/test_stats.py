@@ -92,7 +92,7 @@ def test_many_copies_of_one_training_row_are_no_instruction(
     write_rows(tmp_path / "train.jsonl", [chat(ticket, "yes"), chat(writer.write(), "yes"), {"input_ids": [5, 6, 7]}])
     prompts = [*(writer.change(ticket) for _ in range(10)), *(writer.write() for _ in range(10))]
     file = write_rows(tmp_path / "eval.jsonl", [chat(prompt, "yes") for prompt in prompts])
-    assert count(tmp_path, tiny_model_dir, capsys, f"data.eval={file}", "data.max_seq_len=1024")["data.eval"] == 10
+    assert count(tmp_path, tiny_model_dir, capsys, f"eval={file}", "max_seq_len=1024")["data.eval"] == 10
 
 
 def test_the_statistics_need_neither_evaluation_rows_nor_tasks(

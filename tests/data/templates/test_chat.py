@@ -304,7 +304,7 @@ def test_calls_are_trained_with_their_arguments_and_ids(tokenizer: Any) -> None:
 def test_a_row_that_the_template_would_shorten_is_refused(
     tokenizer: Any, jinja: str, messages: list[Any], dropped: str
 ) -> None:
-    with pytest.raises(RowProblem, match=f"of m drops {dropped}. Set data.template=\\w+, which supports"):
+    with pytest.raises(RowProblem, match=f"of m drops {dropped}. Set template=\\w+, which supports"):
         _template(tokenizer, jinja).render({"messages": messages})
 
 
@@ -477,6 +477,6 @@ def test_the_advised_preset_is_the_closest_to_the_model_s_template(
     other = _with(tokenizer, "{% for m in messages if m.role != 'system' %}" + turn + "{% endfor %}")
     other.add_tokens(tokens, special_tokens=True)
     messages = [{"role": "system", "content": "Be brief."}, *CHAT]
-    with pytest.raises(RowProblem, match=f"Set data.template={preset},"):
+    with pytest.raises(RowProblem, match=f"Set template={preset},"):
         _shown(_template(other), messages)
     assert _shown(load_chat_template(preset, other, "m"), messages)[0].startswith(start)

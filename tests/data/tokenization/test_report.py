@@ -40,7 +40,7 @@ def test_the_first_malformed_row_stops_by_default() -> None:
     with pytest.raises(DataError) as caught:
         _report(LONG, BAD).check("data.train", on_bad_row="error", max_bad_ratio=1)
     assert str(caught.value) == (
-        "a.json: instance 3 (line 12): has no messages. Fix the row, or set data.on_bad_row=quarantine."
+        "a.json: instance 3 (line 12): has no messages. Fix the row, or set on_bad_row=quarantine."
     )
 
 

@@ -48,7 +48,7 @@ def test_every_row_is_accounted_for(tokenizer: Any) -> None:
     assert columns["length"][1] == 0
     assert columns["length"][2] > 60, "the length of a row that is too long is known"
     assert columns["loss_tokens"][4] == 1  # an empty completion trains its end token
-    assert "more than data.max_seq_len=40" in columns["problem"][2]
+    assert "more than max_seq_len=40" in columns["problem"][2]
     assert columns["problem"][3].startswith("column 2: not valid JSON")
     assert columns["line"] == [1, 2, 3, 4, 5, 6]
 

@@ -105,7 +105,7 @@ def test_the_check_of_outputs_finds_an_ignored_window(seed: int) -> None:
 
     with mock.patch.object(packed, "segments_attention", ignore_window):
         module = LossModule(_build_deep_model(seed, sliding_window=16))
-        with pytest.raises(ModelError, match=r"wrong outputs.*Set model\.attention=sdpa"):
+        with pytest.raises(ModelError, match=r"wrong outputs.*Set attention=sdpa"):
             start_probe(module, "bf16").check_attention(packing=True)
 
 

@@ -45,7 +45,7 @@ def test_a_conversation_must_end_before_the_run_counts_as_stuck(settings: dict[s
     with pytest.raises(ConfigError, match=r"is not below cluster\.stuck_timeout_s"):
         config_with(settings)
     config_with(settings | {"rollout.agent": None, "rollout.rewards": "rewards.py:rate"})
-    with pytest.raises(ConfigError, match=r"reward_timeout_s=1800 is not below cluster\.stuck_timeout_s=1800"):
+    with pytest.raises(ConfigError, match=r"reward_timeout_s=1800 is not below stuck_timeout_s=1800"):
         config_with({"rollout.rewards": "rewards.py:rate", "rollout.reward_timeout_s": 1800})
 
 

@@ -101,7 +101,7 @@ except CheckpointError as error:
 def test_a_full_disk_keeps_the_previous_checkpoint(tmp_path: Path) -> None:
     done = subprocess.run([sys.executable, "-c", FULL_DISK, str(tmp_path)], capture_output=True, text=True, cwd=ROOT)
     assert "step-00000002: cannot be written: " in done.stdout, done.stderr
-    assert "Free disk space and continue with training.resume=auto" in done.stdout
+    assert "Free disk space and continue with resume=auto" in done.stdout
     assert [path.name for path in tmp_path.iterdir()] == ["step-00000001"]
     assert SavedState(tmp_path / "step-00000001", read_meta(tmp_path / "step-00000001"))["a"].sum() == 200_000
 

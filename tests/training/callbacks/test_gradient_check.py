@@ -147,7 +147,7 @@ def test_the_settings_in_the_error_avoid_the_fault(
     monkeypatch.setattr(function, wrong)
     with pytest.raises(ModelError, match="differs by") as error:
         run_check(tiny_model_dir, tmp_path, CHECK, setting)
-    assert "training.check_gradients=false" in error.value.remedy
+    assert "check_gradients=false" in error.value.remedy
     advised = advise(tiny_model_dir, tmp_path, setting)
     advised += advise(tiny_model_dir, tmp_path, setting, *advised)  # after the second failure
     [message] = run_check(tiny_model_dir, tmp_path, CHECK, setting, *advised)
@@ -225,7 +225,7 @@ def test_compiled_blocks_are_checked_and_then_used(
     _assert_same_checkpoints(tmp_path / "checked", tmp_path / "unchecked")
     with pytest.raises(KernelError):
         count_graphs("wrong", 2, CHECK)
-    assert "training.compile=false" in advise(tiny_model_dir, tmp_path, "training.compile=true")
+    assert "compile=false" in advise(tiny_model_dir, tmp_path, "compile=true")
     torch.compiler.reset()
 
 
@@ -273,4 +273,4 @@ def test_all_ranks_stop_with_the_same_error(
     settings = [*SHARDED[strategy], "cluster.num_workers=2", "model.attention=segments", CHECK]
     [first], [second] = pool.run(2, train_checked, make_config(tiny_model_dir, tmp_path, *settings), fault)
     assert first == second
-    assert "training.check_gradients=false" in first
+    assert "check_gradients=false" in first

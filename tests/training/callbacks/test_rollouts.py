@@ -239,10 +239,10 @@ def test_only_runs_that_generate_rollouts_have_their_metrics(tiny_model_dir: Pat
         return [name for name in ("train/reward", "eval/completions/mean_length", "eval/perplexity") if name in known]
 
     agent = ("rollout.agent=a.py:solve", "rollout.max_tokens=8")
-    assert select("data.eval=e.json") == ["eval/perplexity"]
-    assert select("data.eval=e.json", *agent) == ["eval/completions/mean_length", "eval/perplexity"]
-    assert select("objective.name=grpo", *agent) == ["train/reward"]
-    assert select("objective.name=grpo", "data.eval=e.json", *agent) == ["train/reward", "eval/completions/mean_length"]
+    assert select("eval=e.json") == ["eval/perplexity"]
+    assert select("eval=e.json", *agent) == ["eval/completions/mean_length", "eval/perplexity"]
+    assert select("objective=grpo", *agent) == ["train/reward"]
+    assert select("objective=grpo", "eval=e.json", *agent) == ["train/reward", "eval/completions/mean_length"]
 
 
 @pytest.mark.integration

@@ -309,7 +309,7 @@ def test_the_reference_cache_follows_its_setting_and_the_models_numerics(tiny_mo
             make_config(tiny_model_dir, tmp_path, "objective.name=dpo", *settings), RunDir(tmp_path)
         )
 
-    assert make(f"data.cache={tmp_path}/mine")[1].root == f"{tmp_path}/mine"
+    assert make(f"cache={tmp_path}/mine")[1].root == f"{tmp_path}/mine"
     assert len(make("data.cache=false")) == 1
     assert make("objective.name=sft") == ()
     assert len({make(setting)[0].key for setting in ("method=full", "method=qlora", "model.attention=sdpa")}) == 3

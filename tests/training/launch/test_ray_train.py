@@ -88,7 +88,7 @@ def test_a_gpu_of_a_cluster_that_pytorch_cannot_use_is_named_before_nccl_starts(
         done = subprocess.run(command, env=environment, capture_output=True, text=True)
     assert done.returncode != 0
     assert "cannot use this node's GPU" in done.stderr.splitlines()[-1], done.stderr[-3000:]
-    assert "Or set cluster.use_gpu=false" in done.stderr
+    assert "Or set use_gpu=false" in done.stderr
     assert "are restarting" not in done.stderr
 
 

@@ -88,7 +88,7 @@ def test_a_long_shared_prefix_leads_to_advice_that_works(
     assert make_plan(*settings, "training.micro_batch_tokens=2048").computed_tokens == 1160
     assert "Long shared prefixes" not in caplog.text
     assert make_plan(*settings, "training.micro_batch_tokens=1024").computed_tokens == 8160
-    assert "7.0 times as many tokens as it would with training.micro_batch_tokens=2048" in caplog.text
+    assert "7.0 times as many tokens as it would with micro_batch_tokens=2048" in caplog.text
 
 
 @pytest.mark.parametrize(("value", "warns"), [(1, False), (4, True)])

@@ -375,7 +375,7 @@ def test_the_lisa_job_accepts_advice_that_keeps_lisa(tmp_path: Path, monkeypatch
     job = runpy.run_path(str(Path(__file__).parents[3] / "jobs/train_lisa.py"))
     with pytest.raises(DoesNotFitError) as caught:
         job["main"](job["parser"].parse_args([f"--model={tmp_path}"]))
-    assert caught.value.overrides == ["training.freeze=[embed_tokens,lm_head]"]
+    assert caught.value.overrides == ["freeze=[embed_tokens,lm_head]"]
     job["main"](job["parser"].parse_args([f"--model={tmp_path}", *caught.value.overrides]))
 
 

@@ -216,7 +216,7 @@ def test_a_choice_that_the_table_lacks_gets_a_row(make_plan: Any) -> None:
     plan = make_plan("training.strategy=deepspeed", "deepspeed.stage=1", "deepspeed.offload_optimizer=true")
     assert plan.chosen.name == "deepspeed stage=1 offload_optimizer=true"
     assert len(plan.memory) > len([1 for _, settings in STRATEGY_VARIANTS if "cpu_offload" not in settings])
-    assert make_plan("training.strategy=deepspeed", "deepspeed.stage=0").chosen.name == "ddp"
+    assert make_plan("strategy=deepspeed", "deepspeed.stage=0").chosen.name == "ddp"
 
 
 def test_lisa_holds_the_state_of_what_learns(plan_three_blocks: Any) -> None:
@@ -274,7 +274,7 @@ def test_steps_and_tokens_are_the_runs(make_plan: Any, ray_cluster: Any, tmp_pat
     assert (cached.data_source, cached.steps, cached.tokens) == ("cache", plan.steps, plan.tokens)
     for shard in (tmp_path / "cache").glob("tokens/[!.]*"):
         shard.write_bytes(b"")
-    assert make_plan(*options, f"data.cache={tmp_path / 'cache'}").data_source == "tokenized"
+    assert make_plan(*options, f"cache={tmp_path / 'cache'}").data_source == "tokenized"
 
 
 @pytest.mark.slow
@@ -330,7 +330,7 @@ def test_a_plan_for_cpus_advises_settings_only_if_memory_is_tight(
     roomy = plan_three_blocks(*large_micro_batch, memory_gib=80)
     assert (roomy.gradient_checkpointing, roomy.fitting_settings) == (False, "")
     tight = plan_three_blocks(*large_micro_batch, memory_gib=(PROCESS_BYTES + 0.99 * roomy.chosen.peak) / 2**30)
-    assert tight.fitting_settings == "training.micro_batch_tokens=auto"
+    assert tight.fitting_settings == "micro_batch_tokens=auto"
 
 
 def test_the_tables_of_a_plan_have_at_most_100_characters() -> None:
@@ -415,7 +415,7 @@ def test_plans_leave_out_what_an_optimizer_is_refused_with(make_plan: Any) -> No
     free = ["optimizer.name=schedulefree_adamw", "schedule.name=constant"]
     plan = make_plan(*free, memory_gib=8.0)
     assert {row.name.split()[0] for row in plan.memory} == {"single", "ddp", "fsdp"}
-    with pytest.raises(ConfigError, match=r"schedulefree_adamw can't be combined with training\.strategy=deepspeed"):
+    with pytest.raises(ConfigError, match=r"schedulefree_adamw can't be combined with strategy=deepspeed"):
         make_plan(*free, "training.strategy=deepspeed")
 
 

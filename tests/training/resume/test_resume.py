@@ -139,7 +139,7 @@ def test_an_export_depends_on_the_initial_adapter_s_config_but_not_its_weights(
 def test_a_refused_resume_names_all_changes_and_its_advice_works(config: TrainConfig, tmp_path: Path) -> None:
     train(config)
     changes = ["training.resume=auto", "run.seed=1", "data.truncation=drop", "optimizer.learning_rate=1e-3"]
-    with pytest.raises(CheckpointError, match=r"training\.resume=null and a new output") as caught:
+    with pytest.raises(CheckpointError, match=r"resume=null and a new output") as caught:
         train(config, changes)
     assert caught.value.problem == (
         'can\'t be resumed: data.truncation was "split" and is now "drop"; run.seed was 0 and is now 1.'

@@ -116,7 +116,7 @@ def test_a_stream_is_read_again_only_if_its_snapshot_is_missing(
     moved = (tmp_path / "run").rename(tmp_path / "moved")
     assert start(moved, stream("cba"), limited) == "ab"
     assert "data.train.0: any further steps use the rows saved in" in caplog.text
-    with pytest.raises(CheckpointError, match=r"was saved with data\.max_rows=2"):
+    with pytest.raises(CheckpointError, match=r"was saved with max_rows=2"):
         start(moved, stream("abc"), RESUME)
     shutil.rmtree(moved / "datasets")
     with pytest.raises(CheckpointError, match="differs in rows"):

@@ -35,7 +35,7 @@ def test_few_are_refused(tiny_model_dir: Path) -> None:
 
 
 def test_paged_forms_are_refused_with_lisa(tiny_model_dir: Path) -> None:
-    with pytest.raises(ConfigError, match=r"never frees .* paged.*Set optimizer\.name=lion_8bit"):
+    with pytest.raises(ConfigError, match=r"never frees .* paged.*Set optimizer=lion_8bit"):
         check_optimizer_use(config_of(tiny_model_dir, "paged_lion_8bit", LISA))
 
 
