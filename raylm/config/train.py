@@ -90,15 +90,9 @@ class TrainConfig(BaseConfig):
         method = self.training.method
         strategy = self.training.strategy
         if "lora" in given and not self.method.adapter:
-            raise ValueError(
-                f"the lora section can't be combined with method={method}. Set method=lora, or "
-                "lora=null"
-            )
+            raise ValueError(f"the lora section can't be combined with method={method}. Set method=lora, or lora=null")
         if "lisa" in given and method != "lisa":
-            raise ValueError(
-                f"the lisa section can't be combined with method={method}. Set method=lisa, or "
-                "lisa=null"
-            )
+            raise ValueError(f"the lisa section can't be combined with method={method}. Set method=lisa, or lisa=null")
         for name in ("fsdp", "deepspeed"):
             if name in given and strategy != name:
                 raise ValueError(
@@ -110,9 +104,7 @@ class TrainConfig(BaseConfig):
     @model_validator(mode="after")
     def check_run(self) -> Self:
         if self.run.overwrite and self.training.resume:
-            raise ValueError(
-                "run.overwrite can't be combined with training.resume, which needs the old run. Set overwrite=false"
-            )
+            raise ValueError("overwrite can't be combined with resume, which needs the old run. Set overwrite=false")
         if "://" in self.run.output:
             raise ValueError("output is a URI. Set run.storage_path to the URI, and output to a name")
         scheme = get_scheme(self.run.storage_path or "")
@@ -136,13 +128,9 @@ class TrainConfig(BaseConfig):
                 "to train, as in lora.target_modules=[layers.10,layers.11]"
             )
         if method == "lisa" and training.ema_decay:
-            raise ValueError(
-                "training.ema_decay can't be combined with method=lisa. Set ema_decay=null"
-            )
+            raise ValueError("training.ema_decay can't be combined with method=lisa. Set ema_decay=null")
         if method == "qlora" and training.compile:
-            raise ValueError(
-                "training.compile can't be combined with method=qlora. Set compile=false"
-            )
+            raise ValueError("training.compile can't be combined with method=qlora. Set compile=false")
         if method == "qlora" and self.rollout:
             raise ValueError(
                 "method=qlora can't be combined with rollout, whose engines generate with the original "
@@ -191,9 +179,7 @@ class TrainConfig(BaseConfig):
     @model_validator(mode="after")
     def check_workers(self) -> Self:
         if self.training.precision == "fp16" and self.cluster.use_gpu is False:
-            raise ValueError(
-                "precision=fp16 can't be combined with use_gpu=false. Set precision=fp32"
-            )
+            raise ValueError("precision=fp16 can't be combined with use_gpu=false. Set precision=fp32")
         if self.training.strategy == "single" and self.cluster.max_workers > 1:
             raise ValueError(
                 f"strategy=single can't be combined with num_workers={self.cluster.max_workers}. Set "
@@ -208,9 +194,7 @@ class TrainConfig(BaseConfig):
         if size > 1 and not isinstance(self.cluster.num_workers, int):
             raise ValueError(f"{setting}={size} needs a fixed number of workers. {remedy}")
         if self.cluster.max_workers % size:
-            raise ValueError(
-                f"{setting}={size} does not divide num_workers={self.cluster.max_workers}. {remedy}"
-            )
+            raise ValueError(f"{setting}={size} does not divide num_workers={self.cluster.max_workers}. {remedy}")
 
     @model_validator(mode="after")
     def check_sequence_parallelism(self) -> Self:
@@ -260,13 +244,9 @@ class TrainConfig(BaseConfig):
                 "objective.function can't be combined with loss.label_smoothing. Set loss.label_smoothing=0"
             )
         if objective.function and self.optimizer.name == "sophia":
-            raise ValueError(
-                "objective.function can't be combined with optimizer=sophia. Set optimizer=adamw"
-            )
+            raise ValueError("objective.function can't be combined with optimizer=sophia. Set optimizer=adamw")
         if objective.spec.row_kind != SUPERVISED and (self.loss != LossConfig() or self.data.loss_on == "all"):
-            raise ValueError(
-                f"the loss section and loss_on=all are for objective=sft, not {name}. Remove them"
-            )
+            raise ValueError(f"the loss section and loss_on=all are for objective=sft, not {name}. Remove them")
         if objective.spec.row_kind in (PAIRS, LABELED) and self.data.truncation == "keep_end":
             raise ValueError(
                 f"truncation=keep_end can't be combined with objective={name}: both sides need the same "

@@ -56,11 +56,12 @@ class DuplicateReport:
         }
 
     def format_notes(self, *, with_examples: bool = False) -> list[str]:
-        """Returns a note for each task and run, and for each task with too few rows left."""
+        """Returns a note for each task and run with near duplicates, and for each task with too few rows left."""
         lines = []
         for task, models in self.rows.items():
             for model, duplicates in models.items():
-                lines.append(f"{task}: {duplicates.describe(f'a training row of {model}')}")
+                if duplicates.ids or duplicates.problem:
+                    lines.append(f"{task}: {duplicates.describe(f'a training row of {model}')}")
                 if with_examples:
                     lines += [line for example in duplicates.examples for line in example.format_lines()]
         return lines + [

@@ -2,7 +2,6 @@
 
 import itertools
 import logging
-import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import replace
@@ -24,7 +23,6 @@ from raylm.evaluation.tasks import Question, SourceRow
 from raylm.inference.backends.protocol import Completion, Refusal, Request
 from raylm.inference.launch import make_actor_options, open_engine
 from raylm.inference.progress import show_rows
-from raylm.utils.formatting import format_count
 from raylm.utils.keys import compute_key
 
 logger = logging.getLogger(__name__)

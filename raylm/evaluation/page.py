@@ -12,11 +12,19 @@ from raylm.config.evaluation import EvaluateConfig
 from raylm.data.duplicates.search import DuplicateExample
 from raylm.errors import DataError, RaylmError
 from raylm.evaluation.duplicates import DuplicateReport
-from raylm.evaluation.report import TaskResult, build_results_table, collect_answers, find_unused, format_notes
+from raylm.evaluation.report import (
+    TaskResult,
+    build_results_table,
+    collect_answers,
+    find_unused,
+    format_metric,
+    format_notes,
+)
 from raylm.evaluation.results import Results, name_folder
 from raylm.models.resolved import ResolvedModel
 from raylm.reports.pages.render import render, write_report
-from raylm.reports.run_report import RunAnswers, ShownAnswers, update_run_report
+from raylm.reports.run_evaluation import RunEvaluation, ShownAnswers, ShownVerdict
+from raylm.reports.run_report import update_run_report
 from raylm.runs.metrics import read_start_time
 from raylm.storage.files import write_atomically
 from raylm.storage.remote_path import parse_path
@@ -78,10 +86,14 @@ def read_evaluation_report(folder: Path) -> EvaluationReport:
         raise DataError(str(folder), "has no `raylm evaluate` report.", "Run the evaluation again.") from None
 
 
-def add_answers_to_run(
-    explicit: EvaluateConfig, model: ResolvedModel, answers: Mapping[str, Sequence[Mapping[str, str]]]
+def add_evaluation_to_run(
+    explicit: EvaluateConfig,
+    model: ResolvedModel,
+    results: Sequence[TaskResult],
+    answers: Mapping[str, Sequence[Mapping[str, str]]],
+    report: Path,
 ) -> None:
-    """Shows each task's first answers in a run's own report, if they compare the run with its base model.
+    """Saves the verdicts and each task's first answers in the run, if they compare it with its base model.
 
     Rows that the user named may be private, so they never go to a bucket or to another user's folder. A read-only or
     damaged run only warns.
@@ -90,14 +102,31 @@ def add_answers_to_run(
         return
     run = parse_path(model.run)
     has_users_rows = bool(explicit.data or explicit.tasks or explicit.suite)
-    shown = [_split_cells(cells) for rows in answers.values() for cells in rows[:_MAX_RUN_ANSWERS]]
+    evaluation = RunEvaluation(
+        step=model.step,
+        verdicts=_list_verdicts(results),
+        answers=[_split_cells(cells) for rows in answers.values() for cells in rows[:_MAX_RUN_ANSWERS]],
+        report=os.path.relpath(report.resolve().parent, run.resolve()) if isinstance(run, Path) else "",
+    )
     try:
         is_own_folder = isinstance(run, Path) and run.stat().st_uid == os.geteuid()
         is_overwritten = read_start_time(run) != model.ancestors[0].started
         if (is_own_folder or not has_users_rows) and not is_overwritten:
-            update_run_report(model.run, RunAnswers(step=model.step, rows=shown))
+            update_run_report(model.run, evaluation)
     except (RaylmError, OSError, ValueError) as error:
-        logger.warning("The answers couldn't be added to the run's own report: %s", error)
+        logger.warning("The results couldn't be added to the run's own report: %s", error)
+
+
+def _list_verdicts(results: Sequence[TaskResult]) -> list[ShownVerdict]:
+    """Returns the verdicts with any `worse` first, so that a headline with room for a few can't hide a regression."""
+    tasks_with_loss = {result.task for result in results if result.metric == "nll"}
+    verdicts = []
+    for result in results:
+        if result.verdict and (result.metric != "perplexity" or result.task not in tasks_with_loss):
+            metric = "loss" if result.metric == "nll" else result.metric
+            change = " → ".join(format_metric(result.metric, score.value) for score in result.scores.values())
+            verdicts.append(ShownVerdict(result.task, metric, result.rows, change, result.verdict))
+    return sorted(verdicts, key=lambda shown: shown.verdict != "worse")
 
 
 def _is_before_and_after(explicit: EvaluateConfig, model: ResolvedModel) -> bool:

@@ -485,9 +485,11 @@ def _describe_change(line: RowResult, change: float) -> str:
         if not change:
             return "still wrong"
         return "now correct" if change > 0 else "now wrong"
-    return f"loss {-change:+.4g} nats"
+    return f"summed loss {-change:+.4g} nats"
 
 
 def _format_answer(line: RowResult, key: Literal["expected", "answer"]) -> str:
     value = line.get(key, "")
+    if key == "answer" and value == line.get("text") and TRUNCATED in line.get("notes", ()):
+        return f"{value} …"
     return line["choices"][value] if "choices" in line and isinstance(value, int) else str(value)

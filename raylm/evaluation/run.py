@@ -33,7 +33,7 @@ from raylm.evaluation.generative import check_patterns
 from raylm.evaluation.jobs import Job, add_digests, check_jobs, read_dataset_jobs, read_task_jobs
 from raylm.evaluation.judge import Judge
 from raylm.evaluation.measure import Measurement
-from raylm.evaluation.page import add_answers_to_run, write_evaluation_report
+from raylm.evaluation.page import add_evaluation_to_run, write_evaluation_report
 from raylm.evaluation.report import (
     TaskResult,
     Unused,
@@ -165,7 +165,8 @@ def run_evaluation(explicit: EvaluateConfig) -> EvaluationResult:
     tasks = [job.name for job in jobs]
     comparison = compare_folders(folders, config.metrics, tasks, uses_near_duplicates=config.find_near_duplicates)
     if new_model := plans[-1].model:
-        add_answers_to_run(explicit, new_model, comparison.completions)
+        shown = [*comparison.results, *comparison.near_duplicates.labeled_results]
+        add_evaluation_to_run(explicit, new_model, shown, comparison.completions, Path(comparison.report))
     return comparison
 
 

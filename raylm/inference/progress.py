@@ -17,7 +17,9 @@ _WARMUP_ROWS = 256
 
 
 @contextmanager
-def show_rows(action: str, num_rows: int | None = None, *, model: str = "", num_resumed: int = 0) -> Iterator["RowProgress"]:
+def show_rows(
+    action: str, num_rows: int | None = None, *, model: str = "", num_resumed: int = 0
+) -> Iterator["RowProgress"]:
     """Shows the progress of an action such as `generating` until the block ends. See `RowProgress`."""
     with show_phases(action) as show:
         yield RowProgress(action, show, num_rows, model=model, num_resumed=num_resumed)
@@ -92,7 +94,11 @@ class RowProgress:
         if not self.num_rows:
             return ProgressLine(f"{self._action} {num_done:,}/? rows", "  ".join(details))
         remaining_s = None
-        if self._started is not None and self._num_new >= min(_WARMUP_ROWS, self.num_rows / 5) and num_done < self.num_rows:
+        if (
+            self._started is not None
+            and self._num_new >= min(_WARMUP_ROWS, self.num_rows / 5)
+            and num_done < self.num_rows
+        ):
             remaining_s = (self.num_rows - num_done) * (time.monotonic() - self._started) / self._num_new
         label = f"{self._action} {num_done:,}/{self.num_rows:,} rows"
         return ProgressLine(label, "  ".join(details), num_done / self.num_rows, remaining_s)

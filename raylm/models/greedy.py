@@ -56,7 +56,7 @@ def build_samples(
         {
             "prompt": prompt_text,
             "expected": show(prompt.tolist(), expected.tolist()),
-            "completion": show(prompt.tolist(), _cut_at_end(completion, ends).tolist()),
+            "completion": _show_completion(prompt, completion, ends, show),
         }
         for prompt_text, (prompt, expected), completion in zip(
             decode_prompts(prompts, tokenizer), pairs, completions, strict=True
@@ -106,10 +106,13 @@ def decode_prompts(prompts: Sequence[np.ndarray], tokenizer: "PreTrainedTokenize
     return ["\n".join(lines) for lines in texts]
 
 
-def _cut_at_end(completion: np.ndarray, ends: set[int]) -> np.ndarray:
-    """Removes the padding after the end of a completion."""
+def _show_completion(
+    prompt: np.ndarray, completion: np.ndarray, ends: set[int], show: Callable[[list[int], list[int]], str]
+) -> str:
+    """Returns a completion's text without its padding. An ellipsis marks one that was cut off."""
     ended = np.flatnonzero(np.isin(completion, list(ends)))
-    return completion[: ended[0]] if len(ended) else completion
+    ids = completion[: ended[0]] if len(ended) else completion
+    return show(prompt.tolist(), ids.tolist()) + (" …" if len(ids) >= MAX_TOKENS else "")
 
 
 @contextmanager

@@ -30,6 +30,7 @@ _PANELS = {
     "memory (GiB)": r"memory/(device_peak|host)_gib",
 }
 """Title of a chart -> its metrics. The most important ones of each objective are first."""
+_LABELS = {"train/loss": "training loss", "eval/loss": "validation loss"}
 _SMOOTH_PANELS = ("learning rate", "memory (GiB)")
 
 
@@ -100,7 +101,8 @@ def build_panels(
         for number, metric in enumerate(sorted(group, key=lambda name: name.startswith("eval/"))):
             for run_number, (run, series) in enumerate(runs.items()):
                 if metric in series:
-                    name = metric if len(runs) == 1 else f"{run}: {metric}"
+                    label = _LABELS.get(metric, metric)
+                    name = label if len(runs) == 1 else f"{run}: {label}"
                     color = number if len(runs) == 1 else run_number
                     line = _select_steps(series[metric], first, last)
                     curves.append(Curve(name, run, color, metric.startswith("eval/"), line))

@@ -40,6 +40,7 @@ class RunSummary:
     """Local time of the first start, such as `2026-12-23 22:47`."""
     state: str
     """The current phase, or the last phase if the process has exited."""
+    method: str
     objective: str
     data: str
     """Name of the first training dataset, and the number of others: `tickets.csv +2`."""
@@ -54,9 +55,14 @@ class RunSummary:
     """Mean rollout reward on the validation set if there is one, otherwise on the training set."""
     tokens_per_second: float | None
     result: str
-    """The main metric of the objective: `reward 0.27`, `eval accuracy 0.85` or `eval loss 1.168`."""
+    """The main metric of the objective: `reward 0.27`, `accuracy 0.85` or `validation loss 1.168`."""
     exported: str | None
     """Path or URI of the exported model, or of the adapter if the run exports no model."""
+
+    @property
+    def model_name(self) -> str:
+        """The base model's name, without its folder or publisher."""
+        return derive_model_name(self.model)
 
 
 SORT_KEYS = tuple(field.name for field in fields(RunSummary))
@@ -186,7 +192,7 @@ def format_runs_table(summaries: Sequence[RunSummary]) -> list[str]:
             run.date[:10],
             run.objective,
             _shorten(run.data, _MAX_DATA_WIDTH),
-            _shorten(derive_model_name(run.model), _MAX_MODEL_WIDTH),
+            _shorten(run.model_name, _MAX_MODEL_WIDTH),
             run.result,
             _describe_location(run),
         ]
@@ -236,13 +242,14 @@ def summarize_run(run: AnyPath, folder: AnyPath) -> RunSummary:
     config = _read_settings(run)
     try:
         names = [_name_dataset(source["path"]) for source in config["data"]["train"]]
+        method = config["training"]["method"]
         objective = config["objective"]["name"]
         model = config["model"]["path"]
     except (KeyError, TypeError):
         raise RunDirError(str(run), f"has a {CONFIG_FILE} not written by this version of raylm.") from None
     result = ""
     for name in ("reward", "accuracy", "loss"):
-        for prefix, key in (("eval ", f"eval/{name}"), ("", f"train/{name}")):
+        for prefix, key in (("validation ", f"eval/{name}"), ("", f"train/{name}")):
             if not result and key in metrics:
                 result = f"{prefix}{name} {metrics[key]:.4g}"
     return RunSummary(
@@ -250,6 +257,7 @@ def summarize_run(run: AnyPath, folder: AnyPath) -> RunSummary:
         run_dir=hide_secrets(to_location(run)),
         date=time.strftime("%Y-%m-%d %H:%M", time.localtime(events[0]["time"])) if events else "",
         state=state,
+        method=method,
         objective=objective,
         data=f"{names[0]} +{len(names) - 1}" if len(names) > 1 else "".join(names),
         model=model,

@@ -9,10 +9,12 @@ import numpy as np
 
 from raylm.reports.curves import Series
 from raylm.reports.outcome import count_averaged_steps
+from raylm.reports.run_evaluation import RunEvaluation, read_run_evaluation
 from raylm.runs.metrics import Phase, describe_phase, read_events
 from raylm.runs.run_dir import MARKER, RunDir
 from raylm.runs.storage import is_working_copy
 from raylm.storage.locks import is_locked
+from raylm.utils.formatting import format_duration
 
 LAST_PHASES = (Phase.DONE, Phase.STOPPED)
 _NOISY_METRICS = ("train/loss", "train/accuracy", "train/reward")
@@ -38,18 +40,16 @@ class RunOverview:
     """The header of a run's page.
 
     Attributes:
-        latest: See `select_latest`.
-        initial_eval_loss: The validation loss before training, once there is a later one to compare it with.
+        metrics: The key numbers by label. A label says which steps its number comes from.
+        evaluation: The latest comparison with the base model.
         num_steps: None before the workers start.
-        remaining_s: None unless it is taking steps.
     """
 
     state: RunState
-    latest: dict[str, float]
-    initial_eval_loss: float | None
+    metrics: dict[str, float | str]
+    evaluation: RunEvaluation | None
     step: int
     num_steps: int | None
-    remaining_s: float | None
 
 
 def read_overview(run_dir: Path, series: Mapping[str, Series]) -> RunOverview:
@@ -60,12 +60,11 @@ def read_overview(run_dir: Path, series: Mapping[str, Series]) -> RunOverview:
     state = find_state(run_dir, events)
     step = find_last_step(series)
     num_steps = next((event["num_steps"] for event in reversed(events) if "num_steps" in event), None)
-    remaining_s = None
+    metrics = _label_metrics(series)
     if state.name == "running" and num_steps is not None and step < num_steps and "train/step_s" in series:
-        remaining_s = (num_steps - step) * float(np.median(series["train/step_s"].values[-20:]))
-    losses = series.get("eval/loss")
-    initial_eval_loss = float(losses.values[0]) if losses and losses.steps[0] == 0 < losses.steps[-1] else None
-    return RunOverview(state, select_latest(series), initial_eval_loss, step, num_steps, remaining_s)
+        step_s = float(np.median(series["train/step_s"].values[-20:]))
+        metrics["time left"] = format_duration((num_steps - step) * step_s)
+    return RunOverview(state, metrics, read_run_evaluation(RunDir(run_dir)), step, num_steps)
 
 
 def find_state(run_dir: Path, events: Sequence[Mapping[str, Any]]) -> RunState:
@@ -87,12 +86,14 @@ def find_state(run_dir: Path, events: Sequence[Mapping[str, Any]]) -> RunState:
 def select_latest(series: Mapping[str, Series], *, last_step: int | None = None) -> dict[str, float]:
     """Returns each metric's newest value, with noisy metrics averaged as in the closing summary.
 
+    Step 0 is left out, since its values describe the base model.
+
     Args:
-        last_step: The exported step. Later values are left out, and so is the untrained model's evaluation at step 0.
+        last_step: The exported step. Later values are left out too.
     """
     latest = {}
     for name, metric in series.items():
-        values = metric.values[(metric.steps > 0) & (metric.steps <= last_step)] if last_step else metric.values
+        values = metric.values[(metric.steps > 0) & (metric.steps <= (last_step or np.inf))]
         count = max(1, count_averaged_steps(len(values))) if name in _NOISY_METRICS else 1
         if len(values):
             latest[name] = float(values[-count:].mean())
@@ -102,3 +103,26 @@ def select_latest(series: Mapping[str, Series], *, last_step: int | None = None)
 def find_last_step(series: Mapping[str, Series]) -> int:
     """Returns the last step that has a metric, or 0."""
     return max((int(metric.steps[-1]) for metric in series.values()), default=0)
+
+
+def _label_metrics(series: Mapping[str, Series]) -> dict[str, float | str]:
+    latest = select_latest(series)
+    labeled: dict[str, float | str] = {}
+    for name in ("reward", "accuracy", "loss"):
+        if validation := series.get(f"eval/{name}"):
+            first = float(validation.values[0])
+            last = float(validation.values[-1])
+            if validation.steps[-1] == 0:
+                labeled[f"validation {name} before training"] = first
+            elif validation.steps[0] == 0:
+                labeled[f"validation {name}, steps 0 and {validation.steps[-1]:,}"] = f"{first:.4g} → {last:.4g}"
+            else:
+                labeled[f"validation {name}, step {validation.steps[-1]:,}"] = last
+        if f"train/{name}" in latest and (name == "loss" or f"eval/{name}" not in latest):
+            steps = series[f"train/{name}"].steps
+            steps = steps[-max(1, count_averaged_steps(len(steps))) :]
+            span = f"mean of steps {steps[0]:,} to {steps[-1]:,}" if len(steps) > 1 else f"step {steps[0]:,}"
+            labeled[f"training {name}, {span}"] = latest[f"train/{name}"]
+    if "train/tokens_per_second" in latest:
+        labeled["tokens per second"] = latest["train/tokens_per_second"]
+    return labeled

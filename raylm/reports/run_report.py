@@ -6,13 +6,12 @@ import shlex
 import time
 from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import dataclass
 from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
 import numpy as np
-from pydantic import BaseModel, JsonValue, ValidationError
+from pydantic import JsonValue
 from pydantic_core import to_json
 
 from raylm.config.base import flatten_settings
@@ -23,8 +22,10 @@ from raylm.errors import CheckpointError, ConfigError, RunDirError
 from raylm.models.files.export_record import read_record
 from raylm.reports.curves import build_panels, read_series
 from raylm.reports.explain import extract_prompt_text
+from raylm.reports.listing import summarize_run
 from raylm.reports.overview import LAST_PHASES, read_overview
 from raylm.reports.pages.render import render, write_report
+from raylm.reports.run_evaluation import RunEvaluation, ShownAnswers, read_run_evaluation
 from raylm.runs.attempts import read_attempts
 from raylm.runs.checkpoints.layout import list_checkpoints, read_meta, select_best_checkpoint
 from raylm.runs.environment import read_hosts
@@ -50,34 +51,20 @@ _MAX_EVALUATIONS = 50
 _MAX_WARNINGS = 50
 
 
-@dataclass(frozen=True, slots=True)
-class ShownAnswers:
-    """The answers to a question. `texts` is keyed by column heading, such as a model's name or `expected`."""
-
-    question: str
-    texts: dict[str, str]
-    change: str = ""
-
-
-class RunAnswers(BaseModel):
-    """Answers from an evaluation of the model that a run exported at `step`."""
-
-    step: int
-    rows: list[ShownAnswers]
-
-
-def update_run_report(location: str, answers: RunAnswers | None = None) -> str:
+def update_run_report(location: str, evaluation: RunEvaluation | None = None) -> str:
     """Rewrites the report of the run in a folder or at a URI, and returns where it is.
 
-    The run keeps any `answers`, unless they're empty and the same step already has some.
+    An `evaluation` replaces the run's previous one. If it has no answers, the same step's earlier answers are kept.
     """
     with open_existing_run(location) as run:
-        stored = _read_answers(run)
-        if answers and (answers.rows or stored is None or stored.step != answers.step):
-            write_atomically(run.answers, answers.model_dump_json())
+        if evaluation:
+            stored = read_run_evaluation(run)
+            if not evaluation.answers and stored and stored.step == evaluation.step:
+                evaluation = evaluation.model_copy(update={"answers": stored.answers})
+            write_atomically(run.evaluation, evaluation.model_dump_json())
         report = write_run_report(run.path, uri=run.uri)
         if run.uri:
-            for file in [run.answers, report] if answers else [report]:
+            for file in [run.evaluation, report] if evaluation else [report]:
                 copy_file(file, run.store / file.name)
         return str(run.store / report.name)
 
@@ -99,6 +86,7 @@ def write_run_report(run_dir: Path, *, uri: str | None = None) -> Path:
         "reports/report.html.jinja",
         name=name,
         overview=read_overview(run_dir, series),
+        summary=summarize_run(run_dir, run_dir) if config else None,
         panels=to_json(build_panels({name: series})).decode(),
         details=details,
     )
@@ -144,7 +132,7 @@ def render_run_details(run_dir: Path, *, linked_name: str = "", uri: str | None 
         evaluations=evaluations[-_MAX_EVALUATIONS:],
         has_more_evaluations=len(evaluations) > _MAX_EVALUATIONS,
         evaluation_columns={"step": "step", **{key: key for key in sorted(eval_keys)}},
-        answers=_read_answers(run),
+        evaluation=read_run_evaluation(run),
         quoted_path=shlex.quote(str(run.store)),
         has_held_out_rows=(run_dir / HELD_OUT_FILE).is_file(),
         rollouts=_read_rollouts(run),
@@ -215,12 +203,6 @@ def _tabulate_outliers(run: RunDir) -> list[dict[str, JsonValue]]:
         }
         for name, outlier in zip(names, outliers, strict=True)
     ]
-
-
-def _read_answers(run: RunDir) -> RunAnswers | None:
-    with suppress(FileNotFoundError, ValidationError):
-        return RunAnswers.model_validate_json(run.answers.read_bytes())
-    return None
 
 
 def _read_rollouts(run: RunDir) -> list[ShownAnswers]:

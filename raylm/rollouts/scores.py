@@ -142,8 +142,7 @@ class UnscoredLimit:
             raise UnscoredError(
                 f"rollout.max_unscored_ratio={self._max_ratio:g}",
                 f"{len(unscored)} of {len(scores)} rollouts have no reward. {find_most_common_problem(unscored)}.",
-                "Fix this, or set rollout.max_unscored_ratio=1 to skip such rollouts. Then continue with "
-                "resume=auto.",
+                "Fix this, or set rollout.max_unscored_ratio=1 to skip such rollouts. Then continue with resume=auto.",
             )
 
     def _is_counted(self, score: Score) -> bool:

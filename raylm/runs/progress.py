@@ -323,7 +323,7 @@ def _draw_on(terminal: TextIO) -> Callable[[Sequence[ProgressLine], bool], None]
 
 
 def _render(line: ProgressLine, console: "Console") -> "RenderableType":
-    """Returns one row of the terminal. rich can't estimate the time left itself, since runs resume and rows are cached."""
+    """Returns one row of the terminal. The time left is ours, since rich's would count resumed steps as speed."""
     from rich.progress import BarColumn, Progress, TextColumn
     from rich.table import Column
     from rich.text import Text

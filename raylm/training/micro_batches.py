@@ -118,9 +118,7 @@ def warn_about_idle_workers(config: TrainConfig, table: TokenTable, order: Batch
         while estimate_packing(table, order, options).idle_ratio > MAX_QUIET_IDLING:
             options = replace(options, world_size=options.world_size // 2)
         num_workers = options.world_size * group_size
-        remedy = (
-            f"Larger batches would leave too few steps, so set num_workers={num_workers} if the model fits."
-        )
+        remedy = f"Larger batches would leave too few steps, so set num_workers={num_workers} if the model fits."
     message = "With a batch size of %d, the %d workers will be idle %.0f%% of the time. %s"
     logger.warning(message, order.global_batch_size, config.cluster.max_workers, 100 * idle_ratio, remedy)
 

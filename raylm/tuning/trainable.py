@@ -47,8 +47,8 @@ _TRAINING_THREAD = ThreadPoolExecutor(1, "raylm-trial")
 
 
 def describe_trial_failure(error: Exception) -> str:
-    """Returns an error's message. If it recommends `training.resume`, adds what to do in a sweep instead."""
-    if isinstance(error, RaylmError) and "training.resume" in error.remedy:
+    """Returns an error's message. If it recommends `resume=auto`, adds what to do in a sweep instead."""
+    if isinstance(error, RaylmError) and "resume=" in error.remedy:
         return f"{error} In a sweep, use --resume --retry-failed instead, or start a new one to change a setting."
     return describe_failure(error)
 

@@ -72,5 +72,5 @@ def read_error(name: str, exit_code: int | None, stdout: IO[bytes] | Path, log: 
     with suppress(ValidationError):
         return TypeAdapter(ErrorReport).validate_python(read_output(stdout).get("error"))
     if exit_code in (None, -signal.SIGKILL):
-        return ErrorReport("Killed", name, "was killed, possibly because it ran out of memory.")
-    return ErrorReport("Crashed", name, f"failed with exit code {exit_code}: {last_line(log)}")
+        return ErrorReport("Killed", name, "the process was killed, possibly because it ran out of memory.")
+    return ErrorReport("Crashed", name, f"the process failed with exit code {exit_code}: {last_line(log)}")

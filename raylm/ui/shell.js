@@ -2,6 +2,7 @@
 //
 // While a view has elements with `data-live` and an id, it is requested again, and those that have changed are replaced.
 // A button with `data-post="PATH"` sends a POST request, and updates the view, or opens the one in `data-then`.
+// An element with `data-keep`, such as the chat, outlives its view, and comes back in place of one with the same value.
 
 const REFRESH_MS = 3000
 const TOKEN_KEY = `raylm.token:${location.pathname}`
@@ -9,6 +10,7 @@ const view = document.getElementById("view")
 const login = document.getElementById("login")
 const connection = document.getElementById("connection")
 const refusal = create("div")
+const keptElements = new Map()
 let visit = new AbortController()
 
 function setToken(token) {
@@ -20,6 +22,15 @@ function setToken(token) {
 async function fetchView(signal) {
   const content = await fetchFragment(`views/${location.hash.slice(2)}`, {signal})
   for (const element of content.querySelectorAll("[data-live]")) element.sentHtml = element.outerHTML
+  return content
+}
+
+function restoreKeptElements(content) {
+  for (const element of content.querySelectorAll("[data-keep]")) {
+    const kept = keptElements.get(element.localName)
+    if (kept?.dataset.keep === element.dataset.keep) element.replaceWith(kept)
+    else keptElements.set(element.localName, element)
+  }
   return content
 }
 
@@ -36,7 +47,7 @@ async function navigate() {
   connection.hidden = true
   login.hidden = true
   try {
-    view.replaceChildren(await fetchView(signal))
+    view.replaceChildren(restoreKeptElements(await fetchView(signal)))
     document.title = `${view.querySelector("h1")?.textContent ?? ""} · raylm`
     scrollTo(0, 0)
   } catch (error) {

@@ -1,8 +1,9 @@
-"""An evaluation's answers in the run's report and in the web UI."""
+"""An evaluation's verdicts and answers in the run's report and in the web UI."""
 
 import shlex
 from dataclasses import replace
 from pathlib import Path
+from urllib.parse import unquote
 
 import pytest
 from fastapi.testclient import TestClient
@@ -10,7 +11,10 @@ from fastapi.testclient import TestClient
 from raylm.cli.entry import main
 from raylm.config.evaluation import EvaluateConfig
 from raylm.config.ui import UiConfig
-from raylm.evaluation.page import add_answers_to_run
+from raylm.evaluation.page import add_evaluation_to_run
+from raylm.evaluation.report import TaskResult
+from raylm.evaluation.statistics import Estimate
+from raylm.evaluation.verdicts import Verdict
 from raylm.models.resolved import Ancestor, ResolvedModel
 from raylm.runs.metrics import read_start_time
 from raylm.runs.run_dir import RunDir
@@ -41,6 +45,9 @@ def test_the_command_in_a_report_adds_answers_to_it(
     for html in (report.read_text(), client.get("/views/details?name=my run").text):
         assert html.count(f"<h4>{tiny_model_dir.name}</h4>") == html.count("<h4>my_run</h4>") > 0
         assert command not in Page(html).text
+    (link,) = Page(report.read_text()).find("a")
+    assert "Evaluation of my_run" in (run / unquote(link["href"] or "")).read_text()
+    assert "held-out loss" in Page(report.read_text()).text
 
     train(settings, ["resume=auto", f"max_steps={step + 1}"])
     assert f"Answers at step {step}," in report.read_text()
@@ -59,9 +66,42 @@ def describe_export(run: Path) -> ResolvedModel:
     return ResolvedModel("run", str(run / "export"), run=str(run), step=1, ancestors=(ancestor,))
 
 
+def add_answers_to_run(config: EvaluateConfig, model: ResolvedModel, answers: dict[str, list[dict[str, str]]]) -> None:
+    add_evaluation_to_run(config, model, [], answers, Path("evals/report/report.html"))
+
+
 def is_added(model: ResolvedModel, **settings: object) -> bool:
     add_answers_to_run(EvaluateConfig.model_validate({"model": "run", **settings}), model, ANSWERS)
-    return RunDir(Path(str(model.run))).answers.exists()
+    return RunDir(Path(str(model.run))).evaluation.exists()
+
+
+def make_result(task: str, metric: str, before: float, after: float, verdict: Verdict) -> TaskResult:
+    scores = {"base": Estimate(before, 0, 1), "run": Estimate(after, 0, 1)}
+    return TaskResult(task, metric, rows=30, skipped=0, notes={}, scores=scores, verdict=verdict)
+
+
+@pytest.mark.parametrize(("output", "links"), [("runs/evals/a b", ["#/evaluation?name=evals%2Fa+b"]), ("private", [])])
+def test_the_page_and_the_report_lead_with_the_verdicts(tmp_path: Path, output: str, links: list[str]) -> None:
+    run = write_run(tmp_path / "runs/run", [1])
+    (tmp_path / output).mkdir(parents=True)
+    (tmp_path / output / "report.json").touch()
+    results = [make_result("chats", "nll", 2, 1, "better"), make_result("chats", "perplexity", 7.4, 2.7, "better")]
+    results += [make_result(f"quiz{number}", "accuracy", 0.5, 0.5, "within noise") for number in range(6)]
+    results.append(make_result("last", "accuracy", 0.9, 0.1, "worse"))
+    add_evaluation_to_run(
+        EvaluateConfig(model="run"), describe_export(run), results, {}, tmp_path / output / "report.html"
+    )
+
+    folder = (tmp_path / "runs").rename(tmp_path / "moved")
+    page = Page(TestClient(create_app(UiConfig(folder=str(folder)))).get("/views/run?name=run").text)
+    for shown in (page, Page((folder / "run/report.html").read_text())):
+        words = " ".join(shown.text.split())
+        assert (
+            "base trained on rows.jsonl (method full, objective sft) worse last accuracy 90.0% → 10.0% on 30 rows "
+            "better chats loss 2 → 1 on 30 rows within noise quiz0"
+        ) in words
+        assert "Step 1 compared with the base model. 2 more not shown." in words
+    assert [link["href"] for link in page.find("a")] == links
 
 
 def test_a_run_gets_only_its_own_before_and_after(tmp_path: Path) -> None:

@@ -55,7 +55,7 @@ def config(tiny_model_dir: Path, write_dataset: Any, tmp_path: Path) -> TrainCon
 def follow(error: RaylmError, config: TrainConfig, *changes: str) -> None:
     """Starts the run again with `changes`, and with the settings of `training.resume` and `run.overwrite` that the
     error names. Checks that it has all steps afterwards."""
-    named = re.findall(r"(?:training\.resume|run\.overwrite)=\w+", error.remedy)
+    named = re.findall(r"\b(?:resume|overwrite)=\w+", error.remedy)
     assert named
     assert f"output={config.run.output} {named[0]}" in error.remedy
     result = train(config, [*named, *changes])
@@ -126,7 +126,7 @@ def test_too_little_memory(config: TrainConfig, step: int) -> None:
     config = load_config(TrainConfig, config, {"training.micro_batch_tokens": 128})
     with pytest.raises(TrainingError, match="memory") as caught:
         train(config, callbacks=[Fails(step, torch.OutOfMemoryError("CUDA out of memory."))])
-    changes = re.findall(r"\b(?:training|cluster)\.\w+=\w+", caught.value.remedy)
+    changes = re.findall(r"\b(?!output=)\w+=\w+", caught.value.remedy)
     assert "gradient_checkpointing=true" in changes
     follow(caught.value, config, *changes)
 

@@ -1,6 +1,7 @@
 """The report of a run, compared with the files of the run."""
 
 import json
+import re
 from pathlib import Path
 from typing import Any
 
@@ -72,7 +73,7 @@ def test_a_report_says_what_the_files_of_the_run_say(finished: Path) -> None:
     rows = page.rows()
     lines = list(read_metrics(finished))
     last = [line for line in lines if "train/loss" in line][-1]
-    assert "run done step" in read_words(page)
+    assert "run done tiny-llama trained on" in read_words(page)
     assert (rows["method"], rows["strategy"], rows["workers"], rows["precision"]) == (
         ["full"],
         ["single"],
@@ -81,8 +82,8 @@ def test_a_report_says_what_the_files_of_the_run_say(finished: Path) -> None:
     )
     assert page.tables[0][0][1:] == [f"{last['step']} of {last['step']}"]
     summary = describe_outcome([line for line in lines if "train/loss" in line], last["step"])
-    assert summary["loss"].startswith(f"{rows['training loss'][0]} (training")
-    assert rows["validation loss"] == [f"{lines[-1]['eval/loss']:.4g}"]
+    assert summary["loss"].startswith(f"{rows['training loss, mean of steps 4 to 6'][0]} (training")
+    assert rows["validation loss, step 6"] == [f"{lines[-1]['eval/loss']:.4g}"]
     assert rows["tokens in logged steps"] == [f"{sum(line.get('train/tokens', 0) for line in lines):,}"]
     curve = json.loads(page.find("raylm-curves")[0]["data-panels"] or "")[0]["curves"][0]
     assert curve["line"]["values"] == pytest.approx(
@@ -121,9 +122,11 @@ def test_a_run_that_died_is_reported_as_far_as_it_got(tmp_path: Path) -> None:
     (tmp_path / "metrics.jsonl").write_text('{"step": 1, "train/loss": 2.0}\n{"step": 2, "tra')
     page = Page(write_run_report(tmp_path).read_text())
     assert "interrupted last phase: tokenizing" in read_words(page)
-    assert page.rows()["training loss"] == ["2"]
+    assert page.rows()["training loss, step 1"] == ["2"]
     (tmp_path / "failure.txt").write_text("step 3: is nan")
-    assert "failed last phase: tokenizing step 3: is nan" in read_words(Page(write_run_report(tmp_path).read_text()))
+    assert re.search(
+        "failed last phase: tokenizing .* step 3: is nan", read_words(Page(write_run_report(tmp_path).read_text()))
+    )
     (tmp_path / "config.yaml").write_text("model: {path: m}\nof_the_future: 1\n")
     page = Page(write_run_report(tmp_path).read_text())
     assert "of_the_future: 1" in page.text
@@ -148,7 +151,7 @@ def test_a_report_of_online_training_has_rewards_and_rollouts(tmp_path: Path) ->
     ]
     feather.write_feather(pa.Table.from_pylist(rows), tmp_path / "rollouts/batch-000000.feather")
     page = Page(write_run_report(tmp_path).read_text())
-    assert page.rows()["reward"] == ["0.5"]
+    assert page.rows()["training reward, step 2"] == ["0.5"]
     assert "Say yes. best in step 1, reward 1Yes. worst in step 1, reward 0No." in read_words(page)
 
 

@@ -180,7 +180,9 @@ def test_the_last_lines_are_not_logged_twice(tmp_path: Path, caplog: pytest.LogC
     caplog.set_level(logging.INFO, "raylm.runs.progress")
     with (
         (tmp_path / "out.txt").open("w") as stream,
-        show_progress(lambda: ProgressLines("trials", [ProgressLine("3 of 3 trials"), ProgressLine("trial 0")]), stream),
+        show_progress(
+            lambda: ProgressLines("trials", [ProgressLine("3 of 3 trials"), ProgressLine("trial 0")]), stream
+        ),
     ):
         while not caplog.messages:
             time.sleep(0.05)

@@ -77,9 +77,7 @@ def test_folders_can_be_links_to_another_disk(tmp_path: Path) -> None:
 
 def test_a_run_that_replaced_another_continues_from_its_own_configuration(tmp_path: Path) -> None:
     _open(tmp_path / "run", "run.overwrite=true")
-    assert (
-        load_config(TrainConfig, tmp_path / "run" / "config.yaml", ["resume=auto"]).training.resume == "auto"
-    )
+    assert load_config(TrainConfig, tmp_path / "run" / "config.yaml", ["resume=auto"]).training.resume == "auto"
 
 
 def test_the_switches_of_a_command_are_not_stored(tmp_path: Path) -> None:

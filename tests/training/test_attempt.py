@@ -194,9 +194,7 @@ def test_results_are_not_replaced_because_the_checkpoints_are_deleted(start: Sta
     (run.path / result).parent.mkdir(exist_ok=True)
     (run.path / result).write_text("500")
     before = read_files(run.path)
-    with pytest.raises(
-        RunDirError, match=r"but no checkpoint to continue from.*overwrite=true resume=null"
-    ):
+    with pytest.raises(RunDirError, match=r"but no checkpoint to continue from.*overwrite=true resume=null"):
         start({"training.resume": resume})
     assert read_files(run.path) == before
     start({"training.resume": resume}, {"run.overwrite": True, "training.resume": None})

@@ -73,7 +73,5 @@ def test_patterns_that_cannot_be_meant_are_refused(tiny_model_dir: Path, tmp_pat
         freeze(structure, ["norm", "h.0."])
     with pytest.raises(ModelError, match="freezes all parameters"):
         freeze(structure, ["model."])
-    with pytest.raises(
-        ConfigError, match=r"can't be combined with method=lora, which does not train the base weights"
-    ):
+    with pytest.raises(ConfigError, match=r"can't be combined with method=lora, which does not train the base weights"):
         make_config(tiny_model_dir, tmp_path, "training.freeze=[norm]", "training.method=lora")

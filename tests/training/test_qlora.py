@@ -100,9 +100,7 @@ def test_the_norms_of_a_new_dora_adapter_are_those_of_the_weights_in_4_bits(tiny
 
 
 def test_a_strategy_that_cannot_run_it_is_refused(tiny_model_dir: Path, tmp_path: Path) -> None:
-    with pytest.raises(
-        ConfigError, match=r"method=qlora can't be combined with .*deepspeed.* Set strategy=fsdp"
-    ):
+    with pytest.raises(ConfigError, match=r"method=qlora can't be combined with .*deepspeed.* Set strategy=fsdp"):
         make_config(tiny_model_dir, tmp_path, "training.method=qlora", "training.strategy=deepspeed")
 
 

@@ -1,12 +1,13 @@
 """Rows as the model sees them, with their trained tokens marked."""
 
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import groupby
 from os.path import commonprefix
 from typing import TYPE_CHECKING
 
 from raylm.config.objective import PAIRS, ObjectiveConfig
+from raylm.data.batching.split import select_held_out
 from raylm.data.dataset import FileDataset
 from raylm.data.detection.resolve import NUM_FIRST_ROWS
 from raylm.data.files.readers import format_position, name_row
@@ -88,13 +89,16 @@ def check_dataset(dataset: FileDataset, objective: ObjectiveConfig, *, only_firs
             max_rows = min(max_rows, _MAX_IMAGE_ROWS)
         dataset = dataset.with_settings(max_rows=min(max_rows, data.max_rows or max_rows))
     tables = [dataset.tokenize(batch).select(METADATA_SCHEMA.names) for batch in dataset.read_batches()]
-    _, report = make_table(tables, dataset.files, dataset.sources)
+    table, report = make_table(tables, dataset.files, dataset.sources)
     is_partial = any(source.rows == max_rows for source in report.sources)
     if is_partial:
         where += f" (first {max_rows} rows)"
     max_bad_ratio = 1 if is_partial else data.max_bad_ratio  # the first rows aren't a fair sample
     report.check(where, on_bad_row=data.on_bad_row, max_bad_ratio=max_bad_ratio, is_partial=is_partial)
     report.check_kind(where, objective)
+    if data.eval_ratio and not only_first_rows:
+        _, held_out = select_held_out(table, data.eval_ratio)
+        return replace(report, for_evaluation=len(set(held_out.rows.tolist())))
     return report
 
 

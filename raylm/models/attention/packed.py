@@ -103,9 +103,7 @@ def check_attention(name: str, *, on_gpu: bool) -> None:
     """Raises ModelError if there is no GPU and the implementation does not train on CPUs."""
     spec = ATTENTIONS.get(name)
     if spec is not None and spec.not_on_cpu and not on_gpu:
-        raise ModelError(
-            f"attention={name}", f"needs a CUDA device: {spec.not_on_cpu}.", "Set attention=auto."
-        )
+        raise ModelError(f"attention={name}", f"needs a CUDA device: {spec.not_on_cpu}.", "Set attention=auto.")
 
 
 def resolve_attention(name: str, device: torch.device, traits: AttentionTraits | None = None) -> str:

@@ -11,6 +11,8 @@ class ChatPanel extends HTMLElement {
   #running = null
 
   connectedCallback() {
+    for (const log of this.querySelectorAll(".chat-log")) log.scrollTop = log.scrollHeight
+    if (this.#conversations.length) return  // the user has come back to it
     this.#addListeners()
     this.#addConversation()
     if (this.dataset.choices) this.#setChoices(JSON.parse(this.dataset.choices))

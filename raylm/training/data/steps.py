@@ -164,8 +164,7 @@ def warn_about_run_length(config: TrainConfig, num_steps: int) -> None:
     steps = format_count(num_steps, "step")
     if num_steps < (training.max_steps or 0):
         logger.warning(
-            "The run has only %s, not max_steps=%d, because of num_epochs=%g. Remove num_epochs to "
-            "train longer.",
+            "The run has only %s, not max_steps=%d, because of num_epochs=%g. Remove num_epochs to train longer.",
             steps,
             training.max_steps,
             num_epochs,

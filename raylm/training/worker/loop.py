@@ -116,7 +116,7 @@ def _describe_remedy(run: Run) -> str:
         return "The base model already produces these values: try precision=fp32 with resume=auto."
     problem = f"{run.job.start_from.name} already has these weights. Lower optimizer.learning_rate, and"
     if run.job.start_from.parent != run.job.run_dir.checkpoints:
-        return f"{problem} start in a new output, from an older checkpoint (training.resume) or the base model."
+        return f"{problem} start in a new output, from an older checkpoint (resume=PATH) or the base model."
     return (
         f"{problem} delete this checkpoint to continue from an older one, or start from the base model with "
         "overwrite=true resume=null."

@@ -35,7 +35,7 @@ def create_router(config: UiConfig, commands: CommandManager) -> APIRouter:
     def stream_reply(request: ReplyRequest) -> StreamingResponse:
         chat = commands.loaded_chat
         if chat is None or request.model not in chat.models:
-            raise NotFoundError(request.model, "isn't loaded.", "Click Chat on the run's page.")
+            raise NotFoundError("chat", f"{request.model} isn't loaded.", "Click Chat on the run's page.")
         return StreamingResponse(relay_reply(chat.socket, request), media_type="text/event-stream")
 
     return router

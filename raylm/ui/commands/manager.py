@@ -10,7 +10,6 @@ from raylm.config.load import read_yaml
 from raylm.config.objective import OBJECTIVES, PAIRS, SUPERVISED
 from raylm.config.ui import UiConfig
 from raylm.errors import ConfigError, RunDirError
-from raylm.evaluation.page import REPORT_DATA_FILE
 from raylm.runs.checkpoints.layout import list_checkpoint_folders
 from raylm.runs.run_dir import CONFIG_FILE, EVAL_SUMMARY_FILE, HELD_OUT_FILE, MARKER, RunDir
 from raylm.storage.locks import is_locked
@@ -20,7 +19,6 @@ from raylm.ui.commands.spec import (
     LoadedChat,
     build_spec,
     describe_export_lag,
-    locate_evaluation,
     read_export_time,
 )
 from raylm.ui.fine_tuning.state_folder import GPU_LOCK
@@ -28,13 +26,12 @@ from raylm.ui.fine_tuning.state_folder import GPU_LOCK
 
 @dataclass(frozen=True, slots=True)
 class RunActions:
-    """The actions available on a run's page. `evaluation` names the current export's latest evaluation, if any."""
+    """The actions available on a run's page."""
 
     has_export: bool
     can_export: bool
     export_lag: str
     evaluation_problem: str
-    evaluation: str | None
 
 
 class _StoredObjective(BaseModel):
@@ -120,16 +117,11 @@ class CommandManager:
     def list_actions(self, path: Path) -> RunActions:
         """Returns the actions available for the run at `path`, which must come from `locate`."""
         run = RunDir(path)
-        export_time = read_export_time(run)
-        reports = locate_evaluation(self._folder, run).glob(f"*/{REPORT_DATA_FILE}")
-        current = [file for file in reports if file.is_file() and file.stat().st_mtime >= (export_time or 0)]
-        newest = max(current, key=lambda file: file.stat().st_mtime, default=None)
         return RunActions(
-            has_export=export_time is not None,
+            has_export=read_export_time(run) is not None,
             can_export=bool(list_checkpoint_folders(run.checkpoints)) and not is_locked(path / MARKER),
             export_lag=describe_export_lag(run),
             evaluation_problem=_find_evaluation_problem(path),
-            evaluation=newest.parent.relative_to(self._folder).as_posix() if newest else None,
         )
 
 

@@ -110,11 +110,6 @@ def build_spec(config: UiConfig, name: CommandName, run_name: str) -> CommandSpe
     )
 
 
-def locate_evaluation(folder: Path, run: RunDir) -> Path:
-    """Returns the `output` of a run's evaluation."""
-    return folder / EVALUATIONS_FOLDER / run.path.relative_to(folder)
-
-
 def has_chat_model(run: RunDir) -> bool:
     """Returns whether a run has exported a model, or at least an adapter."""
     return read_export_time(run) is not None or is_adapter(str(run.adapter))
@@ -140,7 +135,7 @@ def _check_links(folder: Path, run: RunDir, name: CommandName) -> None:
     patterns = ("*", "export/**/*", "adapter/**/*", "parent-*/**/*", ".*/*")  # interrupted exports are hidden
     paths = [path for pattern in patterns for path in run.path.glob(pattern)]
     if name == "evaluate":
-        output = locate_evaluation(folder, run)
+        output = folder / EVALUATIONS_FOLDER
         paths += [output, *output.rglob("*")]
     for path in paths:
         if path != run.checkpoints:  # checkpoints may be on a larger disk

@@ -19,14 +19,14 @@ from raylm.config.evaluation import EvaluateConfig
 from raylm.errors import ClusterError
 from raylm.runs.error_reports import BUG, report_error
 from raylm.runs.log_setup import set_up_command_logging
-from raylm.runs.progress import show_phases
 from raylm.runs.run_dir import MARKER
 from raylm.serving.processes import clean_up_processes, kill_group_at_exit
 from raylm.storage.locks import is_locked, lock_file
 from raylm.storage.urls import redact_secrets
-from raylm.ui.commands.spec import CommandName, CommandReport, CommandSpec, locate_evaluation
+from raylm.ui.commands.spec import CommandName, CommandReport, CommandSpec
 from raylm.ui.fine_tuning.job_folder import list_job_folders
-from raylm.ui.fine_tuning.state_folder import GPU_LOCK, STATE_FOLDER, check_no_link
+from raylm.ui.fine_tuning.state_folder import EVALUATIONS_FOLDER, GPU_LOCK, STATE_FOLDER, check_no_link
+from raylm.utils.silence import log_when_silent
 
 logger = logging.getLogger(__name__)
 
@@ -123,11 +123,11 @@ def _evaluate(spec: CommandSpec) -> None:
     config = EvaluateConfig(
         model=str(spec.run.path),
         against="auto" if spec.base else None,
-        output=str(locate_evaluation(spec.folder, spec.run)),
+        output=str(spec.folder / EVALUATIONS_FOLDER),
         cluster_address=spec.cluster_address,
         use_gpu=spec.use_gpu,
     )
-    with show_phases("scoring the validation set"):
+    with log_when_silent():
         run_evaluation(config)
 
 

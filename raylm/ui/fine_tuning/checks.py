@@ -23,10 +23,11 @@ IMPORT_LOCK = threading.Lock()
 
 @dataclass(frozen=True, slots=True)
 class CheckedRows:
-    """The counts of the training file, and its first rows as the model sees them."""
+    """The counts of the training file, its first rows as the model sees them, and the validation set's size."""
 
     report: "DataReport"
     preview: "list[PreviewRow]"
+    num_validation_rows: int
 
 
 def check_rows(config: TrainConfig) -> CheckedRows:
@@ -53,6 +54,8 @@ def _check_cached(config_json: str) -> CheckedRows:
     objective = resolved.config.objective
     train = resolved.open_train()
     report = check_dataset(train.copy_with(setting=train.files[0].path), objective)
+    num_validation_rows = report.for_evaluation
     if resolved.eval_files:
-        check_dataset(resolved.open_eval().copy_with(setting=resolved.eval_files[0].path), objective)
-    return CheckedRows(report, list(preview_rows(train, count=_NUM_PREVIEW_ROWS)))
+        validation = resolved.open_eval().copy_with(setting=resolved.eval_files[0].path)
+        num_validation_rows = check_dataset(validation, objective).used
+    return CheckedRows(report, list(preview_rows(train, count=_NUM_PREVIEW_ROWS)), num_validation_rows)

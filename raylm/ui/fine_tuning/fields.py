@@ -22,6 +22,8 @@ FIELDS = {
     "data.system": JobField("system", "System prompt"),
     "data.max_seq_len": JobField("max_seq_len", "Max sequence length"),
     "training.method": JobField("recipe", "Method"),
+    "training.strategy": JobField("strategy", "Strategy"),
+    "optimizer.name": JobField("optimizer", "Optimizer"),
     "training.num_epochs": JobField("n_epochs", "Epochs"),
     "training.global_batch_size": JobField("batch_size", "Batch size"),
     "training.max_steps": JobField("max_steps", "Max steps"),

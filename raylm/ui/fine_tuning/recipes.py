@@ -18,6 +18,9 @@ RECIPES: dict[RecipeName, str] = {
     "full": "Full: all weights",
 }
 """Recipe -> its label in the web UI."""
+StrategyName = Literal["ddp", "fsdp", "deepspeed"]
+STRATEGIES: dict[StrategyName, str] = {"ddp": "DDP", "fsdp": "FSDP2", "deepspeed": "DeepSpeed ZeRO-3"}
+"""A value of `training.strategy` -> its label in the web UI."""
 LORA_RECIPES = ("lora", "qlora")
 MODEL_RECIPES: dict[str, RecipeName] = {
     "Qwen/Qwen3.5-4B": "lora",

@@ -8,7 +8,9 @@ from typing import Annotated, Literal, Self, TypeVar
 
 from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, field_validator, model_validator
 
-from raylm.ui.fine_tuning.recipes import LORA_RECIPES, RecipeName
+from raylm.errors import suggest_name
+from raylm.optim.registry import OPTIMIZERS
+from raylm.ui.fine_tuning.recipes import LORA_RECIPES, RecipeName, StrategyName
 
 T = TypeVar("T")
 
@@ -101,6 +103,8 @@ class JobRequest(_ClosedModel):
     integrations: list[object] | None = None
 
     recipe: RecipeName | None = None
+    optimizer: _Text | None = None
+    strategy: StrategyName | None = None
     lora_rank: Annotated[int, Field(ge=1, le=512)] | None = None
     """vLLM can't serve higher ranks."""
     columns: dict[ColumnKey, _Text | Annotated[list[_Text], Field(max_length=100)]] = {}
@@ -121,6 +125,14 @@ class JobRequest(_ClosedModel):
             if isinstance(names, list) and len(set(names)) < len(names):
                 raise ValueError("a list names a column twice. Remove the duplicate")
         return columns
+
+    @field_validator("optimizer")
+    @classmethod
+    def refuse_own_optimizers(cls, name: str | None) -> str | None:
+        """`raylm train` also accepts `file.py:Class`, which would let a request run code."""
+        if name is not None and name not in OPTIMIZERS:
+            raise ValueError(f"{name!r} isn't a built-in optimizer. {suggest_name(name, OPTIMIZERS)}".rstrip("."))
+        return name
 
     @field_validator("integrations")
     @classmethod

@@ -11,6 +11,7 @@ from raylm.config.load import load_config, to_yaml
 from raylm.config.train import TrainConfig
 from raylm.config.ui import UiConfig
 from raylm.errors import ConfigError, RaylmError, suggest_name
+from raylm.optim.checks import check_optimizer_use
 from raylm.ui.fine_tuning.checks import CheckedRows, check_rows
 from raylm.ui.fine_tuning.recipes import MAX_SEQ_LEN, MODEL_RECIPES, build_recipe_settings, list_models
 from raylm.ui.fine_tuning.request import DpoOptions, JobRequest
@@ -58,6 +59,7 @@ def check_job(config: UiConfig, request: JobRequest) -> CheckedJob:
         if config.use_gpu != "auto":
             settings["cluster.use_gpu"] = config.use_gpu
         train_config = load_config(TrainConfig, settings)
+        check_optimizer_use(train_config)
         rows = check_rows(train_config)
         if multiplier := request.options.learning_rate_multiplier:
             from raylm.training.resolve import resolve_learning_rate
@@ -109,6 +111,8 @@ def _translate(request: JobRequest, paths: list[Path]) -> Settings:
         "data.allow_image_paths": False,
         "run.seed": request.seed,
         **build_recipe_settings(request.model, request.recipe),
+        "training.strategy": request.strategy,
+        "optimizer.name": request.optimizer,
         "lora.rank": request.lora_rank,
         "training.global_batch_size": request.options.batch_size,
         "training.num_epochs": request.options.n_epochs,

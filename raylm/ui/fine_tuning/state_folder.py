@@ -12,8 +12,8 @@ from raylm.storage.locks import lock_file
 STATE_FOLDER = ".raylm-ui"
 GPU_LOCK = f"{STATE_FOLDER}/gpu.lock"
 """Locked while a chat or an evaluation has this machine's GPUs. Jobs stay queued until it's free."""
-EVALUATIONS_FOLDER = "evaluations"
-"""Holds the Evaluate button's results. It isn't hidden, so they're listed like any other evaluation."""
+EVALUATIONS_FOLDER = "evals"
+"""Holds the Evaluate button's results. For the folder `runs`, that's where `raylm evaluate` writes by default."""
 
 
 def create_id(prefix: str) -> str:

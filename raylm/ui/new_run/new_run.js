@@ -3,17 +3,22 @@
 class NewRunForm extends HTMLElement {
   static #DELAY_MS = 400
   #update = new AbortController()
+  #planning = new AbortController()
+  #plannedSettings  // of the plan that's shown or under way
   #timer
   // A cloned job's `columns`, sent as is until a role or the file changes. The menus can't express the order of a join.
   #clonedColumns
 
   async connectedCallback() {
+    if (this.form) return this.#scheduleUpdate()  // the user has come back to it
     this.form = this.querySelector("form")
     this.fields = this.form.elements
     this.form.addEventListener("input", event => this.#handleInput(event.target))
     this.fields.hub_id?.addEventListener("change", () => this.#scheduleUpdate())
     this.form.addEventListener("submit", event => event.preventDefault())
     this.fields.start.addEventListener("click", () => this.#start())
+    // Otherwise, choosing the same file again after editing it would do nothing.
+    for (const upload of this.querySelectorAll("[type=file]")) upload.onclick = () => (upload.value = "")
     this.#disableUnused()
     if (!this.fields.training_file.value) return
     this.#clonedColumns = JSON.parse(this.dataset.columns)
@@ -25,6 +30,7 @@ class NewRunForm extends HTMLElement {
 
   disconnectedCallback() {
     this.#cancelUpdate()
+    this.#cancelPlan()
   }
 
   #part(name) {
@@ -43,13 +49,25 @@ class NewRunForm extends HTMLElement {
     return this.#update.signal
   }
 
+  #cancelPlan() {
+    this.#planning.abort()
+    this.#planning = new AbortController()
+    this.#plannedSettings = undefined
+  }
+
+  // Returns the settings that affect a plan. Planning is slow, so it only starts over when these change.
+  #readPlannedSettings() {
+    const withoutUnplanned = (key, value) => (["suffix", "learning_rate", "beta", "seed"].includes(key) ? undefined : value)
+    return JSON.stringify([this.#buildRequest(), this.fields.gpu_memory_gib.value], withoutUnplanned)
+  }
+
   async #handleInput(control) {
     const {training_file, validation_file, model, hub_id, recipe} = this.fields
     if (control === hub_id) return  // until it's complete, because each check downloads a model's tokenizer
     const field = control.type === "file" ? this.fields[control.dataset.for] : control
     if (field === model) recipe.value = model.selectedOptions[0].dataset.recipe
     if (field === training_file || "column" in field.dataset) this.#clonedColumns = null
-    if (field === training_file || field === validation_file) await this.#changeFile(field)
+    if (field === training_file || field === validation_file) await this.#changeFile(field, control.files?.[0])
     this.#disableUnused()
     this.#scheduleUpdate()
   }
@@ -68,27 +86,30 @@ class NewRunForm extends HTMLElement {
     const signal = this.#cancelUpdate()
     this.#part("start").replaceChildren()
     if (!this.isConnected || !training_file.value || training_file.disabled || validation_file.disabled) return
-    for (const name of ["preview", "plan"]) this.#part(name).ariaBusy = true
+    if (this.#readPlannedSettings() !== this.#plannedSettings || this.#part("plan").querySelector(".error")) this.#cancelPlan()
+    this.#part("preview").ariaBusy = true
+    this.#part("plan").ariaBusy = !this.#plannedSettings
     this.#timer = setTimeout(() => this.#showPreviewAndPlan(signal), NewRunForm.#DELAY_MS)
   }
 
   // Uploads the file chosen next to a menu, if there is one, and shows the first rows of a training file.
-  async #changeFile(select) {
+  async #changeFile(select, file) {
     const {training_file, method, start} = this.fields
     const upload = this.querySelector(`[data-for=${select.name}]`)
     const part = this.#part(select.name)
     this.#cancelUpdate()
+    this.#cancelPlan()
     for (const name of ["preview", "plan"]) this.#part(name).replaceChildren()
     for (const control of [start, upload, select]) control.disabled = true
     try {
-      if (upload.files.length) await this.#upload(upload.files[0], select)
+      if (file) await this.#upload(file, select)
       part.replaceChildren()
       if (select === training_file && select.value) await showFragment(part, `views/new/rows?file=${select.value}`)
       if (!this.#clonedColumns) method.value = part.querySelector("[data-objective]")?.dataset.objective ?? method.value
     } catch (error) {
       showError(part, error)
     }
-    upload.value = ""
+    if (!file || !select.value) upload.value = ""  // it keeps showing the name of a file that's in use
     for (const control of [upload, select]) control.disabled = false
   }
 
@@ -124,17 +145,25 @@ class NewRunForm extends HTMLElement {
     preview.ariaBusy = plan.ariaBusy = false
     const isValid = preview.querySelector(".yaml") !== null
     this.fields.start.disabled = !isValid
-    if (!isValid) return this.#showNote("plan", json.model ? "Fix the error in the preview first." : "Choose a model first.")
-    this.#showNote("plan", "Estimating steps, time and memory…")
+    if (!isValid) {
+      this.#cancelPlan()
+      return this.#showNote("plan", json.model ? "Fix the error in the preview first." : "Choose a model first.")
+    }
+    if (this.#plannedSettings) return
+    this.#plannedSettings = this.#readPlannedSettings()
+    this.#showNote("plan", "Estimating steps, time and memory. This can take a minute, but you don't have to wait.")
     const memory = this.fields.gpu_memory_gib.value
-    await showFragment(plan, memory ? `views/new/plan?gpu_memory_gib=${memory}` : "views/new/plan", {json, signal})
+    const path = memory ? `views/new/plan?gpu_memory_gib=${memory}` : "views/new/plan"
+    await showFragment(plan, path, {json, signal: this.#planning.signal})
   }
 
   async #start() {
     this.#cancelUpdate()
+    this.#cancelPlan()
     this.fields.start.disabled = true
     try {
       const job = await (await call("v1/fine_tuning/jobs", {json: this.#buildRequest()})).json()
+      delete this.dataset.keep
       location.hash = `#/run?${new URLSearchParams({name: job.run})}`
     } catch (error) {
       showError(this.#part("start"), error)
@@ -152,7 +181,7 @@ class NewRunForm extends HTMLElement {
     const type = this.fields.method.value
     return {
       model: this.fields.model.value || this.fields.hub_id.value.trim(),
-      ...read("training_file", "validation_file", "recipe", "system", "suffix", "seed"),
+      ...read("training_file", "validation_file", "recipe", "optimizer", "strategy", "system", "suffix", "seed"),
       ...read("learning_rate", "lora_rank", "eval_ratio", "max_seq_len", "max_steps", "num_workers"),
       method: {type, [type]: {hyperparameters: read("n_epochs", "batch_size", "beta")}},
       format: this.fields.format?.value || undefined,

@@ -16,10 +16,19 @@ from raylm.cluster.discovery import ADDRESS_VARIABLE, LOCAL
 from raylm.config.load import read_yaml
 from raylm.config.ui import UiConfig
 from raylm.errors import RaylmError
+from raylm.evaluation.statistics import MIN_ROWS
+from raylm.optim.registry import OPTIMIZERS
 from raylm.reports.pages.render import render
 from raylm.ui.fine_tuning.fields import LABELS, add_form_labels
 from raylm.ui.fine_tuning.jobs import FineTuneJob, choose_run_dir, find_job
-from raylm.ui.fine_tuning.recipes import DEFAULT_RECIPE, LORA_RECIPES, RECIPES, get_default_recipe, list_models
+from raylm.ui.fine_tuning.recipes import (
+    DEFAULT_RECIPE,
+    LORA_RECIPES,
+    RECIPES,
+    STRATEGIES,
+    get_default_recipe,
+    list_models,
+)
 from raylm.ui.fine_tuning.request import ColumnKey, JobRequest
 from raylm.ui.fine_tuning.settings import check_job
 from raylm.ui.fine_tuning.uploads import SUFFIXES, UploadStore
@@ -57,6 +66,8 @@ def create_router(config: UiConfig) -> APIRouter:
             suffixes=SUFFIXES,
             models={model: get_default_recipe(model) for model in list_models(config)},
             recipes=RECIPES,
+            optimizers=OPTIMIZERS,
+            strategies=STRATEGIES,
             default_recipe=DEFAULT_RECIPE,
             lora_recipes=LORA_RECIPES,
             labels=LABELS,
@@ -88,6 +99,7 @@ def create_router(config: UiConfig) -> APIRouter:
             rows=rows,
             yaml=yaml,
             name=run_dir.name,
+            min_verdict_rows=MIN_ROWS,
             add_form_labels=add_form_labels,
             split_sentences=split_sentences,
         )

@@ -4,6 +4,7 @@ import os
 import threading
 from collections import OrderedDict
 from collections.abc import Callable, Hashable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Generic, Literal, TypeVar
@@ -112,6 +113,12 @@ class Catalog:
         files = (path, path / METRICS_FILE, path / EVENTS_FILE, path / CONFIG_FILE)
         version = (*map(read_version, files), is_locked(path / RUN_MARKER))
         return self._summaries.get(path, version, lambda: summarize_run(path, self.folder))
+
+    def find_evaluation(self, path: Path) -> str | None:
+        """Returns the name of the evaluation at a path that a run gives, or None if it's gone or outside the folder."""
+        with suppress(ValueError, NotFoundError):
+            return self.name(self.locate("evaluation", self.name(Path(os.path.normpath(path)))))
+        return None
 
     def summarize_evaluation(self, name: str) -> ListedEvaluation | None:
         """Summarizes an evaluation. Returns None if another program wrote the report.json."""

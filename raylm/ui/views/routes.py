@@ -99,7 +99,8 @@ def create_router(config: UiConfig, commands: CommandManager) -> APIRouter:
             job=job,
             read_only=config.read_only,
             has_files=has_files,
-            answers_version=read_version(RunDir(path).answers),
+            evaluation_version=read_version(RunDir(path).evaluation),
+            evaluation_name=catalog.find_evaluation(path / overview.evaluation.report) if overview.evaluation else None,
             summary=catalog.summarize_run(name) if has_files else None,
         )
 

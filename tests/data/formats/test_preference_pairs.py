@@ -190,7 +190,5 @@ def test_rows_of_another_kind_than_the_objective_needs_are_an_error(tokenizer: A
     _, report = make_table(metadata, [SourceFile("a.json")], [SourceConfig(path="a.json")])
     with pytest.raises(DataError, match=r"data.train: 2 of 3 sequences: preference pairs .* cannot be used with"):
         report.check_kind("data.train", ObjectiveConfig())
-    with pytest.raises(
-        DataError, match=r"1 of 3 sequences: conversations or texts cannot be used with objective=dpo"
-    ):
+    with pytest.raises(DataError, match=r"1 of 3 sequences: conversations or texts cannot be used with objective=dpo"):
         report.check_kind("data.train", ObjectiveConfig(name="dpo"))

@@ -100,6 +100,9 @@ def test_two_models_stream_side_by_side_and_stop_in_a_browser(tmp_path: Path) ->
         wait_until(lambda: worker.cpu_percent(0.5) == 0, "leaving the view ends both replies")
 
         page.go_back()
+        page.get_by_text("Stopped.").nth(1).wait_for()
+        assert page.locator(".chat-prompt").all_inner_texts() == ["wait", "wait"]
+        page.get_by_role("button", name="New chat").click()
         send(page, "hi")
         responses = page.locator("[aria-busy=false] .chat-content")
         assert responses.locator("pre code").text_content() == "x = 1\n"

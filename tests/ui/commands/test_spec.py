@@ -20,7 +20,7 @@ def test_the_base_is_a_hub_id_or_a_folder(tmp_path: Path, base: str) -> None:
     assert (spec.base, spec.base_revision) == (None, None)
 
 
-@pytest.mark.parametrize("link", ["a/adapter", "a/export/chat_template.jinja", "a/.export.1/replaced", "evaluations"])
+@pytest.mark.parametrize("link", ["a/adapter", "a/export/chat_template.jinja", "a/.export.1/replaced", "evals"])
 def test_links_are_refused(tmp_path: Path, link: str) -> None:
     folder = write_exported_run(tmp_path / "runs" / "a").parent
     (tmp_path / "home").mkdir()

@@ -11,9 +11,14 @@ import openai
 import pytest
 from PIL import Image
 
+from raylm.config.load import load_config
+from raylm.config.train import TrainConfig
 from raylm.config.ui import UiConfig
 from raylm.errors import ConfigError
+from raylm.runs.run_dir import HELD_OUT_FILE, RunDir
 from raylm.serving.middleware.asgi import DISCONNECT, Message
+from raylm.training.data.datasets import prepare_data
+from raylm.training.resolve import resolve
 from raylm.ui.fine_tuning.request import JobRequest
 from raylm.ui.fine_tuning.settings import CheckedJob, check_job
 from tests.ui.api import Api, connect, make_chats, make_pairs, open_api
@@ -57,6 +62,21 @@ def test_the_lora_rank_is_passed_on(api: Api) -> None:
     assert check(api, make_chats(2), lora_rank=4).settings["lora.rank"] == 4
 
 
+def test_the_optimizer_and_the_strategy_are_passed_on(api: Api) -> None:
+    checked = check(api, make_chats(2), optimizer="lion", strategy="deepspeed")
+    config = load_config(TrainConfig, checked.settings)
+    assert (config.optimizer.name, config.strategy, config.deepspeed.stage) == ("lion", "deepspeed", 3)
+
+
+def test_the_validation_rows_are_counted_as_training_splits_them(api: Api, tmp_path: Path) -> None:
+    checked = check(api, make_chats(60), eval_ratio=0.2)
+    resolved = resolve(load_config(TrainConfig, checked.settings, [f"output={tmp_path}"]))
+    prepare_data(resolved, tmp_path, tmp_path / "scratch", run=RunDir(tmp_path))
+    assert checked.rows.num_validation_rows == len((tmp_path / HELD_OUT_FILE).read_text().splitlines()) > 0
+    assert check(api, make_chats(9), validation_file=api.upload(make_chats(3))).rows.num_validation_rows == 3
+    assert check(api, make_chats(9)).rows.num_validation_rows == 0
+
+
 def test_openais_pairs_weights_and_hyperparameters(api: Api) -> None:
     method = {"type": "dpo", "dpo": {"hyperparameters": {"beta": 0.3, "learning_rate_multiplier": 3}}}
     settings = check(api, make_pairs(4), method=method).settings
@@ -76,7 +96,10 @@ def test_openais_pairs_weights_and_hyperparameters(api: Api) -> None:
     ("fields", "message"),
     [
         ({"training": {"callbacks": ["x.py:X"]}}, "training: raylm does not support this field"),
-        ({"optimizer": "x.py:X"}, "optimizer: raylm does not support this field"),
+        ({"optimizer": "x.py:X"}, "'x.py:X' isn't a built-in optimizer"),
+        ({"optimizer": "torch.optim:ASGD", "learning_rate": 0.1}, "isn't a built-in optimizer"),
+        ({"optimizer": "schedulefree_adamw", "recipe": "lisa"}, "can't be combined with method=lisa"),
+        ({"strategy": "deepspeed", "recipe": "qlora"}, "can't be combined with strategy=deepspeed"),
         ({"trust_remote_code": True}, "trust_remote_code: raylm does not support"),
         ({"hyperparameters": {"callbacks": ["x.py:X"]}}, "hyperparameters.callbacks: raylm does not support"),
         ({"columns": {"template": "x.yaml"}}, "columns.template"),

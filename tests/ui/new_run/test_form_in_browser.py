@@ -1,12 +1,13 @@
-"""Cloning a run in Chromium. The run's model isn't on the Hub, so nothing is loaded or planned."""
+"""The form in Chromium. No plan is computed: tests/e2e/test_web_page.py does that."""
 
 from pathlib import Path
 
 import pytest
+from playwright.sync_api import Route, expect
 
 import raylm
 from tests.support.ports import free_port
-from tests.ui.api import open_api
+from tests.ui.api import make_chats, open_api
 from tests.ui.browser import open_page
 from tests.ui.folders import write_job
 
@@ -24,6 +25,8 @@ def test_a_clone_repeats_the_request_until_the_form_changes(tmp_path: Path) -> N
         "columns": {"prompt": ["reply", "title"], "response": "body"},
         "method": {"type": "dpo", "dpo": {"hyperparameters": {"n_epochs": 2, "batch_size": 4, "beta": 0.3}}},
         "recipe": "qlora",
+        "optimizer": "lion",
+        "strategy": "fsdp",
         "lora_rank": 8,
         "system": "\nBe <b>brief</b>.",
         "suffix": "mine",
@@ -57,3 +60,33 @@ def test_a_clone_repeats_the_request_until_the_form_changes(tmp_path: Path) -> N
     assert request.keys() - changed.keys() == {"lora_rank", "eval_ratio"}
     assert changed["columns"] == {"system": "title", "response": "body", "prompt": "reply"}
     assert changed["training_file"] == file_id != changed["validation_file"]
+
+
+def test_the_form_plans_again_only_when_it_matters_and_outlives_its_view(tmp_path: Path, tiny_model_dir: Path) -> None:
+    (tmp_path / "chats.jsonl").write_text(make_chats(20))
+    plans: list[Route] = []
+    with raylm.serve_ui(tmp_path, {"port": free_port(), "models": [str(tiny_model_dir)]}) as ui, open_page() as page:
+        page.route("**/plotly.min.js", lambda route: route.abort())
+        page.route("**/views/new/plan", lambda route: plans.append(route))  # never answered
+        page.goto(ui.login_url)
+        page.get_by_role("link", name="New run").click()
+        with page.expect_request("**/plan"):
+            page.get_by_label("Upload a CSV").set_input_files(tmp_path / "chats.jsonl")
+        assert page.get_by_label("Upload a CSV").input_value().endswith("chats.jsonl")
+
+        page.get_by_label("Run name").fill("mine")
+        page.get_by_label("Learning rate").fill("0.003")
+        expect(page.locator(".yaml")).to_contain_text("learning_rate: 0.003", timeout=60_000)
+        plans[0].fulfill(content_type="text/html", body="the first plan")
+        page.get_by_text("the first plan").wait_for()
+        assert len(plans) == 1
+
+        with page.expect_request("**/plan") as sent:
+            page.get_by_label("Optimizer").select_option("lion")
+        assert sent.value.post_data_json["optimizer"] == "lion"
+
+        page.get_by_role("link", name="Runs").click()
+        page.get_by_text("has no runs yet").wait_for()
+        with page.expect_request("**/plan") as again:
+            page.go_back()
+        assert again.value.post_data_json == sent.value.post_data_json

@@ -72,7 +72,7 @@ def test_a_finished_run_shows_its_progress_and_suggests_a_chat(client: TestClien
         metrics.write(step, {"eval/loss": loss})
     metrics.close()
     page = show(client, "run", name="run")
-    assert page.rows()["validation loss"] == ["3.5 → 1.5"]
+    assert page.rows()["validation loss, steps 0 and 2"] == ["3.5 → 1.5"]
     assert [button["data-post"] for button in page.find("button") if button.get("class")] == [
         "commands/chat/start?run=run"
     ]
@@ -100,7 +100,7 @@ def test_the_list_averages_the_loss_up_to_the_exported_step(client: TestClient, 
     assert list_runs(client)["run"][1] == "loss 3"
 
 
-@pytest.mark.parametrize(("exported_step", "result"), [(2, "loss 8"), (3, "eval loss 1")])
+@pytest.mark.parametrize(("exported_step", "result"), [(2, "loss 8"), (3, "validation loss 1")])
 def test_the_list_does_not_give_an_export_the_untrained_loss(
     client: TestClient, folder: Path, exported_step: int, result: str
 ) -> None:
@@ -113,6 +113,20 @@ def test_the_list_does_not_give_an_export_the_untrained_loss(
     (run / "export" / RECORD_FILE).write_text(json.dumps(asdict(ExportRecord(step=exported_step))))
     EventsWriter(run).write("done", model=str(run / "export"))
     assert list_runs(client)["run"][1] == result
+
+
+def test_step_0_is_never_the_result_of_a_stopped_run(client: TestClient, folder: Path) -> None:
+    run = write_run(folder / "run", [], last_phase="stopped")
+    with closing(MetricsWriter(run, start_step=0)) as metrics:
+        metrics.write(0, {"eval/loss": 9})
+        for step in range(1, 5):
+            metrics.write(step, {"train/loss": 9 - step})
+    assert list_runs(client)["run"][1] == show(client, "compare", run="run").rows()["result"][0] == "loss 5.5"
+    rows = show(client, "run", name="run").rows()
+    assert {label: value for label, value in rows.items() if "loss" in label} == {
+        "validation loss before training": ["9"],
+        "training loss, mean of steps 3 to 4": ["5.5"],
+    }
 
 
 def test_a_later_message_does_not_hide_a_model_in_a_bucket(client: TestClient, folder: Path) -> None:
@@ -214,8 +228,10 @@ def test_an_evaluation_shows_verdicts_and_completions(client: TestClient, folder
     report = Path(result.report).parent.relative_to(folder).as_posix()
     assert "tickets nll 1 better" in show(client, "runs").rows()[report][0]
     page = show(client, "evaluation", name=report)
-    assert page.tables[0][1][-1].startswith("better (p")
-    assert f"{NASTY} expectedyes basebase says tunedtuned says change: loss -1 nats" in " ".join(page.text.split())
+    assert page.tables[0][1][0].startswith("better (p")
+    assert f"{NASTY} expectedyes basebase says tunedtuned says change: summed loss -1 nats" in " ".join(
+        page.text.split()
+    )
     assert page.text.strip() in Page(Path(result.report).read_text()).text
     example = DuplicateExample("a.csv: line 2", NASTY, "a.csv: line 9", "my order")
     store_duplicates(folders["tuned"], "tickets", NearDuplicates(30, [0, 1], [example]))
@@ -223,7 +239,7 @@ def test_an_evaluation_shows_verdicts_and_completions(client: TestClient, folder
     report = Path(result.report).parent.relative_to(folder).as_posix()
     assert "tickets without near duplicates nll 1 better" in show(client, "runs").rows()[report][0]
     page = show(client, "evaluation", name=report)
-    assert page.tables[0][3][:3] == ["tickets without near duplicates", "nll", "28"]
+    assert page.tables[0][3][1:4] == ["tickets without near duplicates", "nll", "28"]
     assert "tickets: 2 of 30 rows nearly repeat a training row of tuned" in page.text
     assert f"evaluation row{NASTY} training rowmy order training row: a.csv: line 9" in " ".join(page.text.split())
 
@@ -234,11 +250,11 @@ def test_nothing_outside_of_the_folder_is_read(client: TestClient, folder: Path,
     (outside / ".raylm-sweep").touch()
     (outside / "report.json").touch()
     (folder / "link").symlink_to(outside)
-    for file in ("metrics.jsonl", "sample-answers.json", "data.json"):
+    for file in ("metrics.jsonl", "evaluation.json", "data.json"):
         linked = write_run(folder / file, [1]) / file
         linked.unlink(missing_ok=True)
         linked.symlink_to(outside / "metrics.jsonl")
-    names = ["../runs-private", str(outside), "link", "metrics.jsonl", "sample-answers.json", "data.json"]
+    names = ["../runs-private", str(outside), "link", "metrics.jsonl", "evaluation.json", "data.json"]
     write_run(folder / ".raylm-ui/files/upload", [1])
     for name in [*names, ".raylm-ui/files/upload", "a\0b", "x" * 5000, "missing"]:
         response = client.get(f"/views/{view}", params={"name": name, "run": name, "step": 1})
