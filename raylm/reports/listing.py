@@ -66,7 +66,7 @@ class RunSummary:
 
 
 SORT_KEYS = tuple(field.name for field in fields(RunSummary))
-# With these column widths, lines have at most 100 characters for usual names.
+# With these column widths, lines have at most 110 characters for usual names.
 _MAX_DATA_WIDTH = 16
 _MAX_MODEL_WIDTH = 21
 _HYPERPARAMETERS = (
@@ -242,10 +242,10 @@ def summarize_run(run: AnyPath, folder: AnyPath) -> RunSummary:
     config = _read_settings(run)
     try:
         names = [_name_dataset(source["path"]) for source in config["data"]["train"]]
-        method = config["training"]["method"]
+        method = config.get("training", {}).get("method", "")
         objective = config["objective"]["name"]
         model = config["model"]["path"]
-    except (KeyError, TypeError):
+    except (AttributeError, KeyError, TypeError):
         raise RunDirError(str(run), f"has a {CONFIG_FILE} not written by this version of raylm.") from None
     result = ""
     for name in ("reward", "accuracy", "loss"):

@@ -7,6 +7,7 @@ from typing import Any
 
 import numpy as np
 
+from raylm.models.files.export_record import read_record
 from raylm.reports.curves import Series
 from raylm.reports.outcome import count_averaged_steps
 from raylm.reports.run_evaluation import RunEvaluation, read_run_evaluation
@@ -48,6 +49,7 @@ class RunOverview:
     state: RunState
     metrics: dict[str, float | str]
     evaluation: RunEvaluation | None
+    exported_step: int | None
     step: int
     num_steps: int | None
 
@@ -64,7 +66,9 @@ def read_overview(run_dir: Path, series: Mapping[str, Series]) -> RunOverview:
     if state.name == "running" and num_steps is not None and step < num_steps and "train/step_s" in series:
         step_s = float(np.median(series["train/step_s"].values[-20:]))
         metrics["time left"] = format_duration((num_steps - step) * step_s)
-    return RunOverview(state, metrics, read_run_evaluation(RunDir(run_dir)), step, num_steps)
+    run = RunDir(run_dir)
+    record = read_record(run.export)
+    return RunOverview(state, metrics, read_run_evaluation(run), record.step if record else None, step, num_steps)
 
 
 def find_state(run_dir: Path, events: Sequence[Mapping[str, Any]]) -> RunState:

@@ -18,6 +18,7 @@ from raylm.config.objective import OBJECTIVES, PROMPTS
 from raylm.config.train import TrainConfig
 from raylm.storage.files import write_atomically
 from raylm.storage.remote_path import AnyPath
+from raylm.utils.display import ProgressLine
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -241,7 +242,13 @@ def read_metrics_dataframe(run_dir: AnyPath) -> "pd.DataFrame":
 
 def describe_phase(event: Mapping[str, Any]) -> str:
     """Returns an event's phase for display, such as `rollouts 3 of 64`."""
-    return str(event.get(ACTIVITY) or event.get("label") or event["phase"])
+    return str(make_progress_line(event))
+
+
+def make_progress_line(event: Mapping[str, Any]) -> ProgressLine:
+    """Returns an event's phase, and how far it has come if the event says so."""
+    label = str(event.get(ACTIVITY) or event.get("label") or event["phase"])
+    return ProgressLine(label, done_ratio=event.get("done_ratio"), remaining_s=event.get("remaining_s"))
 
 
 def read_events(run_dir: AnyPath) -> list[JsonLine]:

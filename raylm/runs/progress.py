@@ -25,7 +25,7 @@ from raylm.runs.metrics import (
     JsonLine,
     JsonlTail,
     Phase,
-    describe_phase,
+    make_progress_line,
 )
 from raylm.runs.run_dir import RunDir
 from raylm.runs.worker_log import WorkerLog
@@ -223,7 +223,7 @@ class RunProgress:
 
     def _begin_phase(self, event: dict[str, Any]) -> None:
         self._phase = event["phase"]
-        self._line = ProgressLine(describe_phase(event), "", event.get("done_ratio"), event.get("remaining_s"))
+        self._line = make_progress_line(event)
         self._num_steps = event.get("num_steps", self._num_steps)
         self._takes_steps = event.get("step", self._num_steps) < self._num_steps
         self._model = event.get("model") or ""

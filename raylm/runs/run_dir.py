@@ -109,7 +109,7 @@ class RunDir:
     """Folder with the counts, rejected rows and digests of the windows that were read during training."""
     rollouts = _Path("rollouts")
     """Folder with the rollouts of online training, one file per step (rollouts/records.py)."""
-    evaluation = _Path("evaluation.json")
+    evaluation = _Path("raylm-evaluation.json")
     """File with the verdicts and a few answers from the latest `raylm evaluate` (reports/run_evaluation.py)."""
     ray = _Path("ray")
     """Folder with the files of Ray Train."""

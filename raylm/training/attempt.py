@@ -275,7 +275,7 @@ def _make_job(
 def _log_choices(requested: TrainConfig, config: TrainConfig, data: PreparedData) -> None:
     from raylm.training.micro_batches import warn_about_idle_workers
 
-    if choice := describe_choice(requested, config, short_names=True):
+    if choice := describe_choice(requested, config):
         logger.info("%s", format_labeled([("auto", choice)]))
     logger.info("%s", format_labeled([("steps", describe_steps(data.order))]))
     warn_about_run_length(config, data.order.num_steps)

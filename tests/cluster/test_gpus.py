@@ -42,7 +42,7 @@ def assert_stops(command: Callable[[], object], way_out: str) -> None:
     with pytest.raises(ClusterError) as caught:
         command()
     assert caught.value.where == way_out.partition("=")[0]
-    assert way_out in caught.value.remedy
+    assert way_out.removeprefix("cluster.") in caught.value.remedy
     assert "make setup DEVICE=gpu" in caught.value.remedy
     assert "#older-drivers" in caught.value.remedy
 

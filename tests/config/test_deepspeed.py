@@ -212,13 +212,13 @@ def test_one_error_has_all_keys_of_features_that_raylm_lacks() -> None:
     [
         ("no-such.json", "run.seed=1", "no-such.json cannot be read as JSON"),
         ({"zero_optimization": 3}, "run.seed=1", "does not support zero_optimization=3"),
-        ({}, "training.strategy=ddp", "deepspeed section can't be combined with training.strategy=ddp"),
+        ({}, "strategy=ddp", "deepspeed section can't be combined with strategy=ddp"),
         (
             {"zero_optimization": {"stage": 2}},
             "deepspeed.offload_param=true",
             "offload_param=true can't be combined with stage=2",
         ),
-        (FP16_ZERO, "run.seed=1", "Set training.precision=bf16 or fp32"),
+        (FP16_ZERO, "seed=1", "Set precision=bf16 or fp32"),
         (
             {"optimizer": {"type": "OneBitAdam"}},
             "run.seed=1",

@@ -163,7 +163,7 @@ def test_the_resolved_tree_can_be_run_again(tmp_path: Path) -> None:
         ("lr=1", "unknown key lr. Did you mean optimizer.learning_rate?"),
         ("training.num_epochs=two", "training.num_epochs='two' is not valid: input should be a valid number"),
         ("cluster.num_workers=[3, 2]", r"num_workers=[3, 2] must be [min, max]"),
-        ("lora.rank=4", "lora section can't be combined with training.method=full"),
+        ("lora.rank=4", "lora section can't be combined with method=full"),
         (
             "training.eval_interval_steps=2",
             "training.evals_per_epoch, eval_interval_* and eval_on_start need data.eval",
@@ -188,7 +188,7 @@ def test_faults_name_the_key_and_the_remedy(override: str, message: str) -> None
         (["training.strategy=fsdp", "fsdp.shard_size=2", "cluster.num_workers=3"], "does not divide"),
         (
             ["run.overwrite=true", "training.resume=auto"],
-            r"can't be combined with training\.resume, .* Set run\.overwrite=false",
+            r"can't be combined with resume, .* Set overwrite=false",
         ),
     ],
 )

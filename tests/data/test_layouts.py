@@ -209,5 +209,5 @@ def test_no_preset_is_advised_whose_calls_the_server_would_not_parse(tokenizer: 
     llama.bos_token = "<|endoftext|>"
     llama.chat_template = PRESETS["llama3"].to_jinja()
     problem = tokenize(rows_of(llama), LAYOUTS["xlam, parallel"].row)[0]["problem"]
-    [preset] = re.findall(r"Set data\.template=(\w+)", problem)
+    [preset] = re.findall(r"Set template=(\w+)", problem)
     assert detect_tool_parser(PRESETS[preset].to_jinja(), '"<|python_tag|>"')

@@ -160,7 +160,7 @@ def test_a_kernel_with_wrong_gradients_stops_the_run_with_advice_that_works(
 ) -> None:
     with pytest.raises(ModelError, match=r"the gradient of .*linear_attn"):
         process.run(1, train, qwen, tmp_path / "auto", halve_gradients)
-    [attention] = [setting for setting in advise(qwen, tmp_path) if setting.startswith("model.attention=")]
+    [attention] = [setting for setting in advise(qwen, tmp_path) if setting.startswith("attention=")]
     assert attention == "attention=segments"
     [result] = process.run(1, train, qwen, tmp_path / "advised", halve_gradients, attention)
     assert result["kernel calls"] == 0

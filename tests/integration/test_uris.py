@@ -193,7 +193,7 @@ def test_run_is_trained_from_a_uri_and_used_on_another_machine(
 
     result = raylm.evaluate({"model": RUN, "sample_completions": 1})
     assert "<h4>base</h4>" in (stored / "report.html").read_text()
-    assert (stored / "evaluation.json").is_file()
+    assert (stored / "raylm-evaluation.json").is_file()
     assert list(result.folders) == ["base", "one"]
     assert [rows["one"].problem for rows in result.near_duplicates.rows.values()] == [""]
     assert raylm.merge_adapter(f"{RUN}/adapter", "merged").base == BASE

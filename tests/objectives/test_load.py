@@ -127,7 +127,7 @@ def test_a_reward_model_needs_a_label_and_readable_weights_but_no_long_context(c
 
 
 def test_unsupported_attention_is_refused_before_the_start(check: Check, tmp_path: Path) -> None:
-    with pytest.raises(ModelError, match=r"model\.attention=segments: needs a model class that supports it"):
+    with pytest.raises(ModelError, match=r"attention=segments: needs a model class that supports it"):
         check("policy", build_family(tmp_path / "bloom", "bloom"), "model.attention=segments")
 
 

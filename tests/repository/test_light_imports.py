@@ -68,7 +68,7 @@ print(json.dumps(found))
 CHANGES: list[tuple[dict[str, Any], str]] = [
     ({"data": {"train": "absent.json"}}, "absent.json: there is no such file"),
     ({"optimizer": {"name": "lyon"}}, "'lyon' is not an optimizer. Did you mean lion?"),
-    ({"optimizer": {"name": "schedulefree_adamw"}}, "can't be combined with schedule.name=cosine"),
+    ({"optimizer": {"name": "schedulefree_adamw"}}, "can't be combined with schedule=cosine"),
     ({"model": {"path": "./absent"}}, "./absent: there is no such file or folder"),
 ]
 OUTPUTS = [

@@ -43,7 +43,6 @@ def write_run(path: Path, *, objective: str, data: list[str], metrics: str, phas
 
 
 def test_a_run_is_one_line_with_its_main_result_and_the_place_of_its_model(tmp_path: Path) -> None:
-    """Lines with usual names have at most 100 characters."""
     write_run(tmp_path / "a", objective="sft", data=["data/tickets.csv", "b.json"], metrics='"eval/loss": 1.1678')
     write_run(tmp_path / "bb", objective="dpo", data=["org/preference-pairs-v2"], metrics='"train/accuracy": 0.75')
     write_run(tmp_path / "ccc", objective="grpo", data=["p.json"], metrics='"train/reward": 0.25', phase="training")
@@ -53,10 +52,10 @@ def test_a_run_is_one_line_with_its_main_result_and_the_place_of_its_model(tmp_p
     (tmp_path / "bb" / "adapter" / "adapter_config.json").touch()
     date = time.strftime("%Y-%m-%d", time.localtime(1798070400))
     assert format_runs_table(summarize_runs(tmp_path)) == [
-        "date        objective  data              base model             result           model",
-        f"{date}  sft        tickets.csv +1    Llama-3.1-8B-Instruct  eval loss 1.168  {tmp_path}/a/export",
-        f"{date}  dpo        preferen…airs-v2  Llama-3.1-8B-Instruct  accuracy 0.75    {tmp_path}/bb/adapter",
-        f"{date}  grpo       p.json            Llama-3.1-8B-Instruct  reward 0.25      "
+        "date        objective  data              base model             result                 model",
+        f"{date}  sft        tickets.csv +1    Llama-3.1-8B-Instruct  validation loss 1.168  {tmp_path}/a/export",
+        f"{date}  dpo        preferen…airs-v2  Llama-3.1-8B-Instruct  accuracy 0.75          {tmp_path}/bb/adapter",
+        f"{date}  grpo       p.json            Llama-3.1-8B-Instruct  reward 0.25            "
         f"none: {tmp_path}/ccc interrupted (training)",
     ]
 

@@ -86,10 +86,10 @@ def _same_end(left: Path, right: Path) -> None:
 @pytest.mark.parametrize(
     ("settings", "message"),
     [
-        (["training.method=lisa"], "can't be combined with training.method=lisa"),
-        (["training.strategy=deepspeed"], "can't be combined with training.strategy=deepspeed.*single, ddp or fsdp"),
-        (["training.ema_decay=0.9"], "can't be combined with training.ema_decay"),
-        (["schedule.name=cosine"], "can't be combined with schedule.name=cosine.*Set schedule.name=constant"),
+        (["method=lisa"], "can't be combined with method=lisa"),
+        (["strategy=deepspeed"], "can't be combined with strategy=deepspeed.*single, ddp or fsdp"),
+        (["ema_decay=0.9"], "can't be combined with training.ema_decay"),
+        (["schedule=cosine"], "can't be combined with schedule=cosine.*Set schedule=constant"),
     ],
 )
 def test_what_it_does_not_go_with_is_refused(

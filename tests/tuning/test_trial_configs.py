@@ -142,7 +142,7 @@ def test_the_accuracy_on_a_task_can_be_the_metric(settings: dict[str, Any], writ
         (
             {"space.optimizer.name": {"choice": ["adamw", "schedulefree_sgd"]}},
             ConfigError,
-            "trial with .*optimizer.name=schedulefree_sgd: .*can't be combined with schedule.name=cosine",
+            "trial with .*optimizer=schedulefree_sgd: .*can't be combined with schedule=cosine",
         ),
         ({"space.data.max_seq_len": {"integers": [64, 512]}}, ModelError, "512 exceeds the maximum context"),
         ({"space.data.train": {"choice": ["absent.json"]}}, DataError, "absent.json: there is no such file"),
@@ -181,12 +181,12 @@ def test_the_accuracy_on_a_task_can_be_the_metric(settings: dict[str, Any], writ
         (
             {"resources.num_workers": 3, "set.training.strategy": "single"},
             ConfigError,
-            "^trial with .*, resources: training.strategy=single can't be combined with cluster.num_workers=3",
+            "^trial with .*, resources: strategy=single can't be combined with num_workers=3",
         ),
         (
             {"base.cluster.num_workers": 2, "resources.gpus_per_worker": 0.5},
             ConfigError,
-            "resources.gpus_per_worker: 0.5 conflicts with cluster.num_workers=2",
+            "resources.gpus_per_worker: 0.5 conflicts with num_workers=2",
         ),
         ({"resources": {"gpus_per_worker": 0.5, "num_workers": 2}}, ConfigError, "cannot share a GPU"),
         (

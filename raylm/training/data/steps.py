@@ -128,19 +128,18 @@ def estimate_order(steps: Steps, table: TokenTable, *, scale: float, num_windows
     return replace(order, num_windows=num_windows, is_estimated=True)
 
 
-def describe_choice(requested: TrainConfig, chosen: TrainConfig, *, short_names: bool = False) -> str:
+def describe_choice(requested: TrainConfig, chosen: TrainConfig) -> str:
     """Returns the values that `auto` filled in, as command-line overrides. Empty if it had no choice."""
     values = {name: getattr(chosen.training, name) for name in _SETTINGS if getattr(requested.training, name) == "auto"}
-    training, optimizer = ("", "") if short_names else ("training.", "optimizer.")
-    overrides = [f"{training}{name}={value:.10g}" for name, value in values.items() if value is not None]
+    overrides = [f"{name}={value:.10g}" for name, value in values.items() if value is not None]
     if chosen.cluster.num_workers != requested.cluster.num_workers:
-        overrides.append(f"{'' if short_names else 'cluster.'}num_workers={chosen.cluster.num_workers}")
+        overrides.append(f"num_workers={chosen.cluster.num_workers}")
     if chosen.strategy != requested.strategy:
-        overrides.append(f"{training}strategy={chosen.strategy}")
+        overrides.append(f"strategy={chosen.strategy}")
     if chosen.rollout and requested.rollout and requested.rollout.max_tokens == "auto":
-        overrides.append(f"{'' if short_names else 'rollout.'}max_tokens={chosen.rollout.max_tokens}")
+        overrides.append(f"max_tokens={chosen.rollout.max_tokens}")
     if chosen.optimizer.learning_rate != requested.optimizer.learning_rate:
-        overrides.append(f"{optimizer}learning_rate={chosen.optimizer.peak_rate:g}")
+        overrides.append(f"learning_rate={chosen.optimizer.peak_rate:g}")
     return " ".join(overrides)
 
 

@@ -12,6 +12,7 @@ from raylm.config.train import TrainConfig
 from raylm.config.ui import UiConfig
 from raylm.errors import ConfigError, RaylmError, suggest_name
 from raylm.optim.checks import check_optimizer_use
+from raylm.optim.registry import OPTIMIZERS
 from raylm.ui.fine_tuning.checks import CheckedRows, check_rows
 from raylm.ui.fine_tuning.recipes import MAX_SEQ_LEN, MODEL_RECIPES, build_recipe_settings, list_models
 from raylm.ui.fine_tuning.request import DpoOptions, JobRequest
@@ -121,6 +122,8 @@ def _translate(request: JobRequest, paths: list[Path]) -> Settings:
         "optimizer.learning_rate": request.learning_rate,
         "objective.name": request.objective,
     }
+    if request.optimizer and OPTIMIZERS[request.optimizer].averages:  # it allows no other schedule
+        settings["schedule.name"] = "constant"
     if isinstance(request.options, DpoOptions):
         settings["objective.beta"] = request.options.beta
     return {key: value for key, value in settings.items() if value is not None}

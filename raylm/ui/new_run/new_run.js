@@ -58,7 +58,9 @@ class NewRunForm extends HTMLElement {
   // Returns the settings that affect a plan. Planning is slow, so it only starts over when these change.
   #readPlannedSettings() {
     const withoutUnplanned = (key, value) => (["suffix", "learning_rate", "beta", "seed"].includes(key) ? undefined : value)
-    return JSON.stringify([this.#buildRequest(), this.fields.gpu_memory_gib.value], withoutUnplanned)
+    const {learning_rate, gpu_memory_gib} = this.fields
+    const isRateAuto = !learning_rate.value  // the plan shows the rate that it chose
+    return JSON.stringify([this.#buildRequest(), gpu_memory_gib.value, isRateAuto], withoutUnplanned)
   }
 
   async #handleInput(control) {

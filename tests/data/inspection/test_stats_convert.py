@@ -97,7 +97,7 @@ def test_stats_count_everything(tiny_model_dir: Path, tmp_path: Path) -> None:
     source = _written(tmp_path / "a.jsonl", *rows)
     stats = compute_data_stats(open_train(_section(source), tiny_model_dir))
     assert (stats["rows"], stats["used"], stats["rejected"]) == (5, 3, {"too_long": 1, "malformed": 1})
-    assert any("more than data.max_seq_len" in problem for _, _, problem in stats["rejected_examples"])
+    assert any("more than max_seq_len" in problem for _, _, problem in stats["rejected_examples"])
     assert stats["duplicates"] == 1
     assert stats["duplicate_examples"] == [(f"{source}: line 2", f"{source}: line 1")]
     assert 0 < stats["loss_tokens"] < stats["tokens"]

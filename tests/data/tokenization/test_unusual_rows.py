@@ -134,7 +134,7 @@ NASTY: list[tuple[str, str, str]] = [
         "are text, but not valid JSON",
     ),
     ("nested too deeply", '{"text": ' + "[" * 100_000 + "]" * 100_000 + "}", "nested too deeply"),
-    ("too long", _chat(U, _bot("yes " * 900)), "more than data.max_seq_len=512"),
+    ("too long", _chat(U, _bot("yes " * 900)), "more than max_seq_len=512"),
 ]
 
 

@@ -153,7 +153,7 @@ def test_gradient_checkpointing_computes_each_block_again(shell: Shell, command:
 @covers("DeepSpeed ZeRO-3 offload")
 def test_two_workers_with_zero_3_have_the_losses_of_one_process(shell: Shell, command: str) -> None:
     run = shell.train(command)
-    assert "deepspeed (ZeRO-3)" in read_log(run)
+    assert "DeepSpeed ZeRO-3" in read_log(run)
     settings = yaml.safe_load((run / "config.yaml").read_text())["deepspeed"]
     assert (settings["offload_optimizer"], settings["offload_param"]) == (True, False)
     assert len(list(run.glob("checkpoints/*/state-*-of-00002.safetensors"))) == 2

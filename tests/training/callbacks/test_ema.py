@@ -106,8 +106,8 @@ def test_ranks_average_alike(pool: Ranks, run: Any, tiny_model_dir: Path, tmp_pa
 @pytest.mark.parametrize(
     ("setting", "message"),
     [
-        ("training.method=lisa", "can't be combined with training.method=lisa"),
-        ("training.strategy=deepspeed", "can't be combined with training.strategy=deepspeed"),
+        ("method=lisa", "can't be combined with method=lisa"),
+        ("strategy=deepspeed", "can't be combined with strategy=deepspeed"),
     ],
 )
 def test_what_it_does_not_go_with_is_refused(tiny_model_dir: Path, tmp_path: Path, setting: str, message: str) -> None:

@@ -46,7 +46,7 @@ def start(tiny_model_dir: Path, tmp_path: Path) -> Start:
 @pytest.mark.parametrize(
     ("row", "message"),
     [
-        ({"messages": []}, r"line 130: has no messages.* Set data\.on_bad_row=quarantine to skip it"),
+        ({"messages": []}, r"line 130: has no messages.* Set on_bad_row=quarantine to skip it"),
         ({"prompt": "q", "chosen": "a", "rejected": "b"}, r"line 130: is a different kind of row: preference pairs"),
     ],
 )

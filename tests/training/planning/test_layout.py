@@ -160,16 +160,16 @@ def test_a_choice_traces_once_on_gpus_and_never_on_cpus(
 @pytest.mark.parametrize(
     ("settings", "machines", "advice"),
     [
-        ([FULL], cards(13.4, 1), "training.method=lora"),
-        ([FULL, "freeze=[norm]"], cards(1.6, 1), "training.method=qlora training.freeze=[]"),
-        ([FULL, "learning_rate=1e-5"], cards(12, 1), "training.method=lora optimizer.learning_rate=auto"),
-        ([FULL, "num_workers=1"], cards(12, 8), "cluster.num_workers=auto"),
-        ([FULL, "strategy=ddp"], cards(12, 8), "training.strategy=auto"),
-        ([FULL], replace(cards(12, 1), can_grow=True), "cluster.num_workers=2"),
-        ([FULL, "strategy=fsdp", "cpu_offload=true"], cards(79, 1, host_gib=8), "fsdp=null training.strategy=auto"),
+        ([FULL], cards(13.4, 1), "method=lora"),
+        ([FULL, "freeze=[norm]"], cards(1.6, 1), "method=qlora freeze=[]"),
+        ([FULL, "learning_rate=1e-5"], cards(12, 1), "method=lora learning_rate=auto"),
+        ([FULL, "num_workers=1"], cards(12, 8), "num_workers=auto"),
+        ([FULL, "strategy=ddp"], cards(12, 8), "strategy=auto"),
+        ([FULL], replace(cards(12, 1), can_grow=True), "num_workers=2"),
+        ([FULL, "strategy=fsdp", "cpu_offload=true"], cards(79, 1, host_gib=8), "fsdp=null strategy=auto"),
         (["method=lisa"], cards(7, 1), "lisa.num_active_layers=1"),
-        (["method=lisa"], cards(79, 1, host_gib=3), "training.method=lora"),
-        ([FULL, "precision=fp32"], Machines(host_bytes=12 * GIB, use_gpu=False), "training.method=lora"),
+        (["method=lisa"], cards(79, 1, host_gib=3), "method=lora"),
+        ([FULL, "precision=fp32"], Machines(host_bytes=12 * GIB, use_gpu=False), "method=lora"),
         (["objective=grpo", "rewards=r.py:f"], cards(1.6, 1), ""),
     ],
 )
@@ -312,8 +312,8 @@ def test_an_online_run_counts_its_engine_and_reference_weights(describe: Describ
     ("settings", "gib", "num_gpus", "advice"),
     [
         ([], 3.6, 1, ""),
-        (["num_workers=2"], 3.6, 2, "cluster.num_workers=auto"),
-        ([FULL], 12, 1, "training.method=lora"),
+        (["num_workers=2"], 3.6, 2, "num_workers=auto"),
+        ([FULL], 12, 1, "method=lora"),
         (["rollout.engine.dtype=float32"], 3.6, 4, "rollout.engine.tensor_parallel_size=2"),
     ],
 )

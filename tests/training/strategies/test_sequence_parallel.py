@@ -59,8 +59,8 @@ def test_models_and_settings_that_cannot_be_split_are_refused(tiny_model_dir: Pa
     two = ("cluster.num_workers=2", "training.sequence_parallel_size=2")
     for settings, problem in (
         (("training.sequence_parallel_size=2",), "needs a fixed number of workers"),
-        (("training.sequence_parallel_size=2", "num_workers=3"), "does not divide cluster.num_workers"),
-        (two, "needs model.attention=segments"),
+        (("sequence_parallel_size=2", "num_workers=3"), "does not divide num_workers"),
+        (two, "needs attention=segments"),
         ((*two, "model.attention=segments", "loss.neftune_alpha=1"), "can't be combined with .*neftune_alpha"),
     ):
         with pytest.raises(ConfigError, match=problem):

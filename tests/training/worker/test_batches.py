@@ -46,7 +46,7 @@ def test_bad_data_of_one_rank_stop_all_ranks_with_a_checkpoint(
 ) -> None:
     config = make_config(tiny_model_dir, tmp_path, "cluster.num_workers=2", "training.strategy=ddp")
     errors = pool.run(2, train_until_bad_data, config, bad_step)
-    advice = " Step 2 has a checkpoint: continue with training.resume=auto." if bad_step else ""
+    advice = " Step 2 has a checkpoint: continue with resume=auto." if bad_step else ""
     assert errors == [f"a.png: cannot be read. Restore it.{advice}"] * 2
     saved = [read_meta(path).step for path in list_checkpoints(tmp_path / "checkpoints")]
     assert saved == ([bad_step] if bad_step else [])

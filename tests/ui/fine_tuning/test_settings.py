@@ -15,6 +15,7 @@ from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.config.ui import UiConfig
 from raylm.errors import ConfigError
+from raylm.optim.registry import OPTIMIZERS
 from raylm.runs.run_dir import HELD_OUT_FILE, RunDir
 from raylm.serving.middleware.asgi import DISCONNECT, Message
 from raylm.training.data.datasets import prepare_data
@@ -66,6 +67,12 @@ def test_the_optimizer_and_the_strategy_are_passed_on(api: Api) -> None:
     checked = check(api, make_chats(2), optimizer="lion", strategy="deepspeed")
     config = load_config(TrainConfig, checked.settings)
     assert (config.optimizer.name, config.strategy, config.deepspeed.stage) == ("lion", "deepspeed", 3)
+
+
+def test_every_optimizer_in_the_form_can_be_used(api: Api) -> None:
+    request = {"model": api.config.models[0], "training_file": api.upload(make_chats(2)), "recipe": "full"}
+    for name in OPTIMIZERS:
+        assert check_job(api.config, JobRequest(**request, optimizer=name)).settings["optimizer.name"] == name
 
 
 def test_the_validation_rows_are_counted_as_training_splits_them(api: Api, tmp_path: Path) -> None:

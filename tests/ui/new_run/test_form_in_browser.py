@@ -70,6 +70,7 @@ def test_the_form_plans_again_only_when_it_matters_and_outlives_its_view(tmp_pat
         page.route("**/views/new/plan", lambda route: plans.append(route))  # never answered
         page.goto(ui.login_url)
         page.get_by_role("link", name="New run").click()
+        page.get_by_label("Learning rate").fill("0.001")
         with page.expect_request("**/plan"):
             page.get_by_label("Upload a CSV").set_input_files(tmp_path / "chats.jsonl")
         assert page.get_by_label("Upload a CSV").input_value().endswith("chats.jsonl")

@@ -72,7 +72,7 @@ def test_the_user_chooses_the_roles_in_an_unclear_file(api: Api) -> None:
     ("table", "advice"),
     [
         ("text,category\nI lost my key.,Repair\n", "the role you choose"),
-        ("prompt,response\na\n", "Only the command line can set data.on_bad_row"),
+        ("prompt,response\na\n", "Only the command line can set on_bad_row"),
     ],
 )
 def test_advice_says_what_the_form_can_set(api: Api, table: str, advice: str) -> None:

@@ -72,7 +72,7 @@ def test_selected_runs_are_compared_and_their_names_stay_text(tmp_path: Path) ->
         expect(page.get_by_role("row", name="learning_rate")).to_contain_text("0.001")
         assert read_trace(page, 1) == {1: 9, 2: 8, 3: 7}
         page.mouse.move(*locate_point(page, 2, trace=1))
-        expect(page.locator(".hovertext")).to_contain_text(f"{MARKUP}: train/loss")
+        expect(page.locator(".hovertext")).to_contain_text(f"{MARKUP}: training loss")
         assert page.locator("img, .chart a").count() == 0
         assert page.evaluate("document.documentElement.scrollWidth") == 400
         # A link can name any route below /views, and this one repeats the run's name in JSON.

@@ -250,11 +250,11 @@ def test_nothing_outside_of_the_folder_is_read(client: TestClient, folder: Path,
     (outside / ".raylm-sweep").touch()
     (outside / "report.json").touch()
     (folder / "link").symlink_to(outside)
-    for file in ("metrics.jsonl", "evaluation.json", "data.json"):
+    for file in ("metrics.jsonl", "raylm-evaluation.json", "data.json"):
         linked = write_run(folder / file, [1]) / file
         linked.unlink(missing_ok=True)
         linked.symlink_to(outside / "metrics.jsonl")
-    names = ["../runs-private", str(outside), "link", "metrics.jsonl", "evaluation.json", "data.json"]
+    names = ["../runs-private", str(outside), "link", "metrics.jsonl", "raylm-evaluation.json", "data.json"]
     write_run(folder / ".raylm-ui/files/upload", [1])
     for name in [*names, ".raylm-ui/files/upload", "a\0b", "x" * 5000, "missing"]:
         response = client.get(f"/views/{view}", params={"name": name, "run": name, "step": 1})
