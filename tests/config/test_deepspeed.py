@@ -324,4 +324,4 @@ def test_a_scheduler_with_auto_values_selects_the_schedule(
     assert (config.schedule, config.optimizer, caplog.text) == (reference.schedule, reference.optimizer, "")
     assert "scheduler" not in build_deepspeed_config(config, hidden_size=8, precision="fp32")
     assert load(content, "schedule=wsd").schedule.name == "wsd"
-    assert "overrides the file with schedule=wsd" in caplog.text
+    assert "overrides the file with schedule.name=wsd" in caplog.text

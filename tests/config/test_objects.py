@@ -125,7 +125,7 @@ def test_an_object_that_cannot_be_sent_is_refused_with_its_setting() -> None:
     function = define("lambda: LOCK", "import threading; LOCK = threading.Lock()")
     with pytest.raises(ConfigError, match=r"objective\.function: <lambda> cannot be sent.*inside the function"):
         load_config(TrainConfig, TRAIN, {"objective.function": function})
-    with pytest.raises(ConfigError, match=r"model=.*valid string"):
+    with pytest.raises(ConfigError, match=r"model\.path=.*valid string"):
         load_config(TrainConfig, TRAIN, {"model.path": define()})
 
 

@@ -46,4 +46,5 @@ def test_completions_are_the_most_likely_ones_for_prompts_of_different_lengths(
                 ids.append(int(model(torch.tensor([ids])).logits[0, -1].argmax()))
             if ids[-1] == tokenizer.eos_token_id:
                 break
-        assert one["completion"] == tokenizer.decode(ids[len(prompt) :], skip_special_tokens=True).strip()
+        mark = "" if ids[-1] == tokenizer.eos_token_id else " …"
+        assert one["completion"] == tokenizer.decode(ids[len(prompt) :], skip_special_tokens=True).strip() + mark

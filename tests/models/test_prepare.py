@@ -154,7 +154,7 @@ def test_compilation_is_refused_where_it_cannot_be(tiny_model_dir: Path, tmp_pat
     message = r"training.compile: no C\+\+ compiler.*Install g\+\+"
     with torch._inductor.config.patch({"cpp.cxx": ("no-such-compiler",)}), pytest.raises(ConfigError, match=message):
         check_compiler()
-    for setting in ("training.strategy=deepspeed", "training.method=qlora"):
+    for setting in ("strategy=deepspeed", "method=qlora"):
         with pytest.raises(ConfigError, match=f"training.compile can't be combined with {setting}"):
             make_config(tiny_model_dir, tmp_path, "training.compile=true", setting)
 

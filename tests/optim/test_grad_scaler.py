@@ -133,6 +133,6 @@ def test_gradients_that_are_never_finite_stop_the_run(tiny_model_dir: Path) -> N
 def test_fp16_is_refused_where_it_cannot_be(tiny_model_dir: Path, tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="fp16 needs a GPU"):
         check_fp16(on_gpu=False)
-    for setting in ("cluster.use_gpu=false", "training.strategy=deepspeed"):
+    for setting in ("use_gpu=false", "strategy=deepspeed"):
         with pytest.raises(ConfigError, match=f"precision=fp16 can't be combined with {setting}"):
             make_config(tiny_model_dir, tmp_path, "training.precision=fp16", setting)

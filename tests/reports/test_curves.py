@@ -59,7 +59,7 @@ def test_the_main_curves_of_an_objective_come_first(keys: list[str], titles: lis
 def test_a_run_has_one_color_in_all_charts() -> None:
     runs = {"a": {"train/loss": ONE_POINT}, "b": dict.fromkeys(["eval/loss", "train/loss", "train/kl"], ONE_POINT)}
     curves = [(curve.name, curve.color) for panel in build_panels(runs) for curve in panel.curves]
-    assert curves == [("a: train/loss", 0), ("b: train/loss", 1), ("b: eval/loss", 1), ("b: train/kl", 1)]
+    assert curves == [("a: training loss", 0), ("b: training loss", 1), ("b: validation loss", 1), ("b: train/kl", 1)]
 
 
 def test_with_several_runs_a_chart_has_one_metric() -> None:

@@ -82,8 +82,9 @@ def test_a_report_says_what_the_files_of_the_run_say(finished: Path) -> None:
     )
     assert page.tables[0][0][1:] == [f"{last['step']} of {last['step']}"]
     summary = describe_outcome([line for line in lines if "train/loss" in line], last["step"])
-    assert summary["loss"].startswith(f"{rows['training loss, mean of steps 4 to 6'][0]} (training")
-    assert rows["validation loss, step 6"] == [f"{lines[-1]['eval/loss']:.4g}"]
+    mean, first = re.findall(r"(\S+) \(training, mean over steps (\d+)-", summary["loss"])[0]
+    assert rows[f"training loss, mean of steps {first} to {last['step']}"] == [mean]
+    assert rows[f"validation loss, step {last['step']}"] == [f"{lines[-1]['eval/loss']:.4g}"]
     assert rows["tokens in logged steps"] == [f"{sum(line.get('train/tokens', 0) for line in lines):,}"]
     curve = json.loads(page.find("raylm-curves")[0]["data-panels"] or "")[0]["curves"][0]
     assert curve["line"]["values"] == pytest.approx(

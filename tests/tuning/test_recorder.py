@@ -83,7 +83,7 @@ def test_a_sweep_without_a_number_of_trials_gives_up_after_eight_failures(tmp_pa
         assert recorder.may_add(number)
         recorder.add_trial(number, {})
         trial = start(recorder, number)
-        error = TrainingError("step 3", "the loss is nan.", "Continue with training.resume=auto.")
+        error = TrainingError("step 3", "the loss is nan.", "Continue with resume=auto.")
         recorder.note_error(trial, TrialFailedError(describe_trial_failure(error)))
         recorder.on_trial_error(0, [trial], trial)
     assert not recorder.may_add(8)

@@ -142,7 +142,7 @@ def test_the_accuracy_on_a_task_can_be_the_metric(settings: dict[str, Any], writ
         (
             {"space.optimizer.name": {"choice": ["adamw", "schedulefree_sgd"]}},
             ConfigError,
-            "trial with .*optimizer=schedulefree_sgd: .*can't be combined with schedule=cosine",
+            "trial with .*optimizer.name=schedulefree_sgd: .*can't be combined with schedule=cosine",
         ),
         ({"space.data.max_seq_len": {"integers": [64, 512]}}, ModelError, "512 exceeds the maximum context"),
         ({"space.data.train": {"choice": ["absent.json"]}}, DataError, "absent.json: there is no such file"),
@@ -216,7 +216,7 @@ def test_the_checks_before_the_start_cover_every_value(settings: dict[str, Any])
         "training.global_batch_size": {"choice": [*range(2, 20, 2)]},
         "training.micro_batch_tokens": {"choice": [64, 128, 0], "when": {"training.global_batch_size": 8}},
     }
-    with pytest.raises(ConfigError, match=r"global_batch_size=8 micro_batch_tokens=0: .*greater"):
+    with pytest.raises(ConfigError, match=r"global_batch_size=8 training.micro_batch_tokens=0: .*greater"):
         make_trial_configs({**settings, "space": space}).check()
 
 
@@ -228,7 +228,7 @@ def test_every_point_of_a_grid_is_built(settings: dict[str, Any]) -> None:
             "schedule.name": {"choice": ["linear", "inverse_sqrt"]},
         },
     }
-    with pytest.raises(ConfigError, match=r"warmup_steps=0 schedule=inverse_sqrt: .*needs warmup"):
+    with pytest.raises(ConfigError, match=r"warmup_steps=0 schedule.name=inverse_sqrt: .*needs warmup"):
         make_trial_configs({**settings, **grid}).check()
     grid["space"]["schedule.name"]["when"] = {"schedule.warmup_steps": [1, 3]}  # type: ignore[index]
     trial_configs = make_trial_configs({**settings, **grid})

@@ -136,9 +136,9 @@ UNUSED = {
     "equal once shortened": (
         {**PAIR, "chosen": "yes " * 90 + "a", "rejected": "yes " * 90 + "b"},
         "equal",
-        "within data.max_seq_len=64",
+        "within max_seq_len=64",
     ),
-    "a prompt that leaves nothing of an answer": ({**PAIR, "prompt": "why " * 90}, "too_long", "data.max_seq_len=64"),
+    "a prompt that leaves nothing of an answer": ({**PAIR, "prompt": "why " * 90}, "too_long", "max_seq_len=64"),
 }
 
 

@@ -230,7 +230,7 @@ def test_a_start_token_that_a_text_writes_is_the_start_token(tokenizer: Any) -> 
 def test_control_tokens_that_stay_text_are_counted(tokenizer: Any) -> None:
     rows = [{"text": "yes<|im_start|> no"}, chat("say <|im_end|>", "yes"), {"text": "a < b"}]
     note = [
-        "Control tokens in texts stay text unless data.allow_special_tokens=true. Servers hide control "
+        "Control tokens in texts stay text unless allow_special_tokens=true. Servers hide control "
         "tokens, so add tags that answers should show with `raylm vocab extend --tokens`, not --special."
     ]
     assert _table(rows_of(tokenizer), *rows)["omitted"] == [note, note, None]

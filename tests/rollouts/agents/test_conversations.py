@@ -42,7 +42,7 @@ def test_an_evaluation_has_a_seed_for_each_row_wherever_its_file_is() -> None:
 
 @pytest.mark.parametrize("settings", [{"rollout.timeout_s": 3600}, {"cluster.stuck_timeout_s": 600}])
 def test_a_conversation_must_end_before_the_run_counts_as_stuck(settings: dict[str, Any]) -> None:
-    with pytest.raises(ConfigError, match=r"is not below cluster\.stuck_timeout_s"):
+    with pytest.raises(ConfigError, match=r"is not below stuck_timeout_s"):
         config_with(settings)
     config_with(settings | {"rollout.agent": None, "rollout.rewards": "rewards.py:rate"})
     with pytest.raises(ConfigError, match=r"reward_timeout_s=1800 is not below stuck_timeout_s=1800"):

@@ -188,7 +188,7 @@ def test_the_steps_of_several_windows_are_counted_only_for_a_reason_and_if_the_e
         (["training.num_epochs=2.5"], 12, "or raise training.num_epochs (2.5)."),
         (["training.num_epochs=10"], 50, ""),
         (["training.max_steps=3"], 3, ""),
-        (["training.max_steps=50"], 12, "only 12 steps, not training.max_steps=50, because of training.num_epochs=2."),
+        (["training.max_steps=50"], 12, "only 12 steps, not max_steps=50, because of num_epochs=2."),
         (["schedule.warmup_steps=100"], 12, "longer than the run (12 steps), so the learning rate reaches only 12%"),
         (["schedule.warmup_steps=20"], 20, ""),
         (["schedule.warmup_ratio=0.5"], 20, ""),

@@ -111,7 +111,7 @@ def test_the_page_shows_the_job_until_the_command_line_continues_its_run(job: Jo
         assert read_states() == ("stopped", ["stopped", "Resume"])
         append_attempt(run, Attempt(1, 1, 100, read_yaml(run / "config.yaml"), {}, time=time.time() + 1))
         EventsWriter(run).write("done")
-        assert read_states() == ("done", ["done", "step1"])
+        assert read_states() == ("done", ["done", "base"])
 
 
 def test_the_runner_records_the_error_of_the_command(job: JobFolder) -> None:
