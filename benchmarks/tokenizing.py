@@ -196,7 +196,7 @@ def tokenize_with_raylm(file: Path, tokenizer_folder: Path) -> int:
 
 
 def measure_raylm(file: Path, tokenizer_folder: Path) -> tuple[float, float]:
-    """Returns the tokens/s of a first pass that starts a new Ray, and those of a second pass."""
+    """Returns the tokens/s of two passes. The first includes starting Ray."""
     started = time.perf_counter()
     with connect_to_ray(None, num_cpus=NUM_CPUS):
         num_tokens = tokenize_with_raylm(file, tokenizer_folder)

@@ -60,7 +60,7 @@ _SHORT_FORMS: dict[str, Callable[[JsonSchemaValue], list[JsonSchemaValue]]] = {
     "read_resume": lambda checkpoint: [checkpoint, {"type": "boolean"}],
     "_read_precision": lambda dtype: [dtype, {"enum": list(DTYPES)}],
 }
-"""Name of a validator that accepts a short form -> function from the schema of the long form to those of all forms."""
+"""Name of a validator that accepts a short form -> function that turns the long form's schema into every form's."""
 
 
 class _FileSchema(GenerateJsonSchema):
