@@ -50,8 +50,7 @@ HEADLINES = (
         better="lower",
         other="LMFlow",
         measured="This is the whole command's peak resident memory. LMFlow's number is its stored median from the "
-        "comparison above, so these sides don't alternate. The machine was slower this time, so don't compare the CPU "
-        "seconds in the details.",
+        "comparison above, so these sides don't alternate, and the CPU seconds in the details are from different days.",
         depends_on_cpu="partly",
         reason="raylm keeps rows whole, so its largest pass has 890 tokens to LMFlow's 641. On any device, it holds "
         "one copy of the logits, and its LoRA layers make fewer temporary tensors. That matters more on a CPU, where "
@@ -110,7 +109,8 @@ HEADLINES = (
         better="lower",
         other="stock",
         measured="The other side is DeepSpeed as Transformers' Trainer sets it up, but with raylm's bucket size. "
-        "Both train all weights in fp32, with AdamW and gradient checkpointing.",
+        "Both train all weights in fp32, with AdamW and gradient checkpointing. A noisier run of the same step "
+        "gave 1.23 (1.10 to 1.97), so read this as a tie.",
         depends_on_cpu="partly",
         reason="Gloo's collectives don't overlap with compute as NCCL's do. On a GPU, stock DeepSpeed would run in "
         "bf16 mode, while raylm keeps fp32 weights under autocast, which this doesn't measure.",
@@ -191,8 +191,8 @@ HEADLINES = (
         other="plain serving",
         measured="raylm serves [the example config](../serve/speculative.yaml) with its untuned draft model and then "
         "without it, so these sides don't alternate. Replies are greedy, and end after 40 tokens at most. The details "
-        "add four and eight requests at once, where raylm drafts fewer tokens on a CPU. This run was "
-        "noisy: an earlier one gave 1.53 for one request, with the same settings.",
+        "add four and eight requests at once, where raylm drafts fewer tokens on a CPU. In two noisier runs, "
+        "speculation was slower than plain serving in some of these cases.",
         depends_on_cpu="partly",
         reason="The acceptance rate carries over to GPUs, but the cost of drafting and verifying doesn't.",
     ),

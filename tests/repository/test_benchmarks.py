@@ -92,8 +92,19 @@ def test_the_readme_quotes_the_comparison_with_lmflow() -> None:
     on_ray_train_s = result["LoRA, short rows: raylm on Ray Train"]["CPU seconds"]
     lmflow_s = result["LoRA, short rows: LMFlow"]["CPU seconds"]
     readme = read_prose("README.md")
-    assert f"{mixed:.0%} of LMFlow's CPU time on rows of mixed lengths, and {short:.0%} on short rows" in readme
+    assert f"{mixed:.0%} of the CPU time on rows of mixed lengths, and {short:.0%} on short rows" in readme
     assert f"{on_ray_train_s / lmflow_s:.0%} with Ray Train" in readme
+
+
+def test_the_readme_quotes_where_raylm_loses() -> None:
+    ratios = {}
+    for headline in HEADLINES:
+        rounds = measure.stored_results()[headline.script]["result"]["rounds"][headline.quantity]
+        ratios[headline.script] = statistics.median(measure.list_ratios(headline, rounds))
+    readme = read_prose("README.md")
+    assert f"tokenizes {1 - ratios['tokenizing']:.0%} slower" in readme
+    assert f"server is {1 - ratios['serve_overhead']:.0%} slower" in readme
+    assert f"takes {ratios['serve_startup'] - 1:.0%} longer to start" in readme
 
 
 def test_the_comparison_page_quotes_every_whole_command() -> None:
