@@ -1,6 +1,6 @@
 # yaml-language-server: $schema=../../raylm/schemas/train.json
 # QLoRA on Qwen3-30B-A3B with one 24 GB GPU.
-# Memory is planned, not measured: 16.0 GiB for the weights, 18.2 GiB at peak, excluding CUDA overhead.
+# Memory is planned, not measured: 16.0 GiB for the weights, 17.8 GiB at peak, excluding CUDA overhead.
 # Needs the `quantization` extra. The experts are stored in 4 bits, and the adapters train attention.
 # Loading the experts needs 54 GiB of host memory, or that much disk space in output. The plan doesn't count this.
 #   raylm train examples/recipes/qwen3_30b_a3b.yaml data=YOUR_FILE

@@ -1,6 +1,6 @@
 # yaml-language-server: $schema=../../raylm/schemas/train.json
 # QLoRA on Qwen3.5-27B with one 32 GB GPU.
-# Memory is planned, not measured: 17.7 GiB for the weights, 23.8 GiB at peak, excluding CUDA overhead.
+# Memory is planned, not measured: 17.7 GiB for the weights, 23.2 GiB at peak, excluding CUDA overhead.
 # Needs the `quantization` extra. The plan assumes Transformers' reference code, not the linear-attention kernels.
 #   raylm train examples/recipes/qwen3_5_27b.yaml data=YOUR_FILE
 # Serve the result on a 32 GB GPU (17.3 GiB of weights). The export is 51 GiB, so quantize it first.

@@ -1,6 +1,6 @@
 # yaml-language-server: $schema=../../raylm/schemas/train.json
 # LoRA on Qwen3.5-4B with one 16 GB GPU.
-# Memory is planned, not measured: 8.6 GiB for the weights, 11.6 GiB at peak, excluding CUDA overhead.
+# Memory is planned, not measured: 8.6 GiB for the weights, 11.1 GiB at peak, excluding CUDA overhead.
 # The plan assumes bf16. Older 16 GB GPUs, such as the T4, use fp16 instead, which it doesn't cover.
 # The plan assumes Transformers' reference code, not the linear-attention kernels.
 #   raylm train examples/recipes/qwen3_5_4b.yaml data=YOUR_FILE
