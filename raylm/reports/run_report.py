@@ -82,11 +82,14 @@ def write_run_report(run_dir: Path, *, uri: str | None = None) -> Path:
     config = _load_settings(run_dir)
     name = (config and config.metrics.run_name) or run_dir.name
     series = read_series(run_dir)
+    summary = None
+    with suppress(RunDirError):  # the curves are still useful if config.yaml is missing or edited
+        summary = summarize_run(run_dir, run_dir)
     body = render(
         "reports/report.html.jinja",
         name=name,
         overview=read_overview(run_dir, series),
-        summary=summarize_run(run_dir, run_dir) if config else None,
+        summary=summary,
         panels=to_json(build_panels({name: series})).decode(),
         details=details,
     )
