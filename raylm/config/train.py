@@ -106,13 +106,13 @@ class TrainConfig(BaseConfig):
         if self.run.overwrite and self.training.resume:
             raise ValueError("overwrite can't be combined with resume, which needs the old run. Set overwrite=false")
         if "://" in self.run.output:
-            raise ValueError("output is a URI. Set run.storage_path to the URI, and output to a name")
+            raise ValueError("output is a URI. Set storage_path to the URI, and output to a name")
         scheme = get_scheme(self.run.storage_path or "")
         if self.rollout and scheme:
-            raise ValueError("the rollout section needs a folder that all nodes share. Set run.storage_path to one")
+            raise ValueError("the rollout section needs a folder that all nodes share. Set storage_path to one")
         if scheme and scheme not in RUN_SCHEMES:
             raise ValueError(
-                f"runs can't be stored on {scheme}://. Set run.storage_path to an s3:// or gs:// URI, or to a folder "
+                f"runs can't be stored on {scheme}://. Set storage_path to an s3:// or gs:// URI, or to a folder "
                 "that all nodes share"
             )
         return self
@@ -190,7 +190,7 @@ class TrainConfig(BaseConfig):
         return self
 
     def _check_worker_groups(self, setting: str, size: int) -> None:
-        remedy = f"Set cluster.num_workers to a multiple of {size}"
+        remedy = f"Set num_workers to a multiple of {size}"
         if size > 1 and not isinstance(self.cluster.num_workers, int):
             raise ValueError(f"{setting}={size} needs a fixed number of workers. {remedy}")
         if self.cluster.max_workers % size:
@@ -225,13 +225,13 @@ class TrainConfig(BaseConfig):
             )
         if training.early_stopping_patience and not self.evaluates_during_run:
             raise ValueError(
-                "training.early_stopping_patience needs evaluations during the run. Set data.eval or data.eval_ratio, "
+                "training.early_stopping_patience needs evaluations during the run. Set data.eval or eval_ratio, "
                 "with evals_per_epoch=auto"
             )
         if self.exports_best and not (self.evaluates_during_run and self.checkpoint.keep_best):
             raise ValueError(
                 "export.which=best, the default with early stopping, needs evaluations during the run and "
-                "checkpoint.keep_best=true. Set training.evals_per_epoch and checkpoint.keep_best, or export.which=last"
+                "checkpoint.keep_best=true. Set evals_per_epoch and checkpoint.keep_best, or export.which=last"
             )
         return self
 
@@ -294,7 +294,7 @@ class TrainConfig(BaseConfig):
         if rollout.max_tokens != "auto" and self.data.max_seq_len != "auto" and rollout.max_tokens >= self.max_seq_len:
             raise ValueError(
                 f"rollout.max_tokens={rollout.max_tokens} leaves no room for prompts: max_seq_len="
-                f"{self.max_seq_len} limits prompt and completion together. Raise data.max_seq_len"
+                f"{self.max_seq_len} limits prompt and completion together. Raise max_seq_len"
             )
         return self
 
@@ -302,7 +302,7 @@ class TrainConfig(BaseConfig):
         if timeout_s >= self.cluster.stuck_timeout_s:
             raise ValueError(
                 f"{setting}={timeout_s:g} is not below stuck_timeout_s={self.cluster.stuck_timeout_s:g}, so "
-                f"one slow rollout would restart the workers. Raise cluster.stuck_timeout_s, or lower {setting}"
+                f"one slow rollout would restart the workers. Raise stuck_timeout_s, or lower {setting}"
             )
 
     @property

@@ -61,7 +61,7 @@ def resolve_thinking(
         value = switch.off
         reason = "no reasoning was found in data.train"
     state = "off" if value == switch.off else "on"
-    logger.info("thinking is %s because %s (to override, set data.chat_template_kwargs.%s)", state, reason, switch.name)
+    logger.info("thinking is %s because %s (to override, set chat_template_kwargs.%s)", state, reason, switch.name)
     if value == find_switch_default(template, switch):
         return config
     return config.model_copy(update={"data": _set_switch(data, switch, value)})

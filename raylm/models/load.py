@@ -163,7 +163,7 @@ def check_chunked_attention(hf_config: "PreTrainedConfig", packed_tokens: int) -
             "data.max_seq_len",
             f"a micro-batch can have {packed_tokens} tokens, but this model computes attention in chunks of "
             f"{chunk} tokens, which is supported only for micro-batches that fit into one chunk.",
-            f"Keep training.micro_batch_tokens and data.max_seq_len (doubled for pairs) at {chunk} or less.",
+            f"Keep micro_batch_tokens and max_seq_len (doubled for pairs) at {chunk} or less.",
         )
 
 

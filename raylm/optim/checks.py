@@ -28,7 +28,7 @@ def check_optimizer_use(config: TrainConfig) -> None:
     if spec.averages and is_lisa:
         refuse("method=lisa, which discards frozen blocks' averages")
     if spec.averages and config.training.ema_decay:
-        refuse("training.ema_decay: it already averages weights", "Remove training.ema_decay.")
+        refuse("training.ema_decay: it already averages weights", "Remove ema_decay.")
     if spec.averages and schedule != "constant":
         remedy = "Set schedule=constant. You can still use schedule.warmup_ratio."
         refuse(f"schedule={schedule}: averaging replaces learning rate decay", remedy)

@@ -63,7 +63,7 @@ class LossScaler:
             raise TrainingError(
                 f"step {step}",
                 "the gradients are not finite at any loss scale; the weights were not updated.",
-                "Set precision=fp32, or lower optimizer.learning_rate.",
+                "Set precision=fp32, or lower learning_rate.",
             )
         return False
 

@@ -152,10 +152,10 @@ def _describe_lack_of_progress(lines: Sequence[JsonLine], goal: str) -> str:
     if change is None:
         return ""
     if math.isclose(change.before, change.after, rel_tol=_SMALL_CHANGE_RATIO):
-        return f"The {goal} hardly moved: try more steps or a higher optimizer.learning_rate."
+        return f"The {goal} hardly moved: try more steps or a higher learning_rate."
     is_worse = change.after < change.before if goal == "reward" else change.after > change.before
     if is_worse and not change.is_noisy:
-        return f"The {goal} got worse: try a lower optimizer.learning_rate or fewer epochs."
+        return f"The {goal} got worse: try a lower learning_rate or fewer epochs."
     return ""
 
 

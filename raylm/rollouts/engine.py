@@ -345,7 +345,7 @@ class RolloutEngine:
             if "memory" not in error.problem.lower():
                 raise
             problem = error.problem.partition(" Try ")[0]  # vLLM's advice names settings that we reserve
-            remedy = "Lower rollout.max_tokens or data.max_seq_len, or use a smaller model."
+            remedy = "Lower rollout.max_tokens or max_seq_len, or use a smaller model."
             raise ModelError("rollout.engine", problem, f"{remedy} {_GPU_REMEDY}" if use_gpu else remedy) from None
         if adapter:
             self._adapters = AdapterVersions(engine, adapter)

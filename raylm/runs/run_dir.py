@@ -316,7 +316,7 @@ def locate_run_dir(config: TrainConfig) -> Path:
                 "run.storage_path", f"{config.run.storage_path} is not absolute.", "Use an absolute path."
             )
         return base / path
-    check_shared_folder(output, "output", "Use an absolute path, or set run.storage_path.")
+    check_shared_folder(output, "output", "Use an absolute path, or set storage_path.")
     return Path.cwd() / path
 
 

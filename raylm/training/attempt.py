@@ -186,9 +186,9 @@ def _check_same_training(run: RunDir, point: ResumePoint, attempt: Attempt, *, w
         changes.append(f"the number of steps was {trained.num_steps} and is now {attempt.num_steps}")
     if not changes:
         return
-    extension = f"set training.max_steps above {point.step}, with num_epochs=auto"
+    extension = f"set max_steps above {point.step}, with num_epochs=auto"
     if was_stopped:
-        extension = "raise training.early_stopping_patience or remove the callback that stopped it"
+        extension = "raise early_stopping_patience or remove the callback that stopped it"
     raise CheckpointError(
         str(run.store),
         f"training ended at step {point.step}, so these changes would have no effect: {'; '.join(changes)}.",

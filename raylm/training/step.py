@@ -21,7 +21,7 @@ from raylm.training.strategies.base import Strategy
 from raylm.training.strategies.sequence_parallel import split_micro_batches
 from raylm.utils.device import autocast
 
-LOWER_LEARNING_RATE = "Lower optimizer.learning_rate and continue with resume=auto."
+LOWER_LEARNING_RATE = "Lower learning_rate and continue with resume=auto."
 
 
 @dataclass(frozen=True, slots=True)

@@ -54,7 +54,7 @@ class TrialPlanner:
         is_per_epoch = config.has_auto_eval_interval and not config.training.early_stopping_patience
         reports_once = config.saves_best_evaluation and is_per_epoch and len(data.order.steps_per_epoch) == 1
         if reports_once and self._configs.config.scheduler.name != "none" and not self.samples:
-            logger.warning("The scheduler can't stop one-epoch trials early unless you set training.evals_per_epoch.")
+            logger.warning("The scheduler can't stop one-epoch trials early unless you set evals_per_epoch.")
         is_auto = self._configs.has_auto_workers(settings) and self._machines.gpu is not None
         if is_auto:
             config = config.replace_layout("auto", config.training.strategy, config.training.micro_batch_tokens)

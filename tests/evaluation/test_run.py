@@ -150,7 +150,7 @@ def test_mistakes_are_reported_before_a_model_is_loaded(
         ({"tasks": [], "data": data, "metrics": "accuracy"}, "metrics", "exact_match"),
         ({"metrics": "exact_match"}, "metrics", "accuracy"),
         ({"temperature": 1}, "temperature", "metrics"),
-        ({"tasks": []}, "raylm evaluate", "data.eval_ratio"),
+        ({"tasks": []}, "raylm evaluate", "eval_ratio"),
     ):
         with pytest.raises(ConfigError) as raised:
             raylm.evaluate(config | settings)

@@ -68,7 +68,7 @@ def follow(error: RaylmError, config: TrainConfig, *changes: str) -> None:
 def test_a_run_that_has_diverged(config: TrainConfig, interval: int) -> None:
     """With a checkpoint after each step, the newest one has the weights that give no finite loss."""
     diverging = ["optimizer.learning_rate=1e30", f"checkpoint.interval_steps={interval}"]
-    with pytest.raises(TrainingError, match=r"the gradient norm is nan.*Lower optimizer\.learning_rate") as caught:
+    with pytest.raises(TrainingError, match=r"the gradient norm is nan.*Lower learning_rate") as caught:
         train(config, diverging)
     if interval == 1:
         with pytest.raises(TrainingError, match="already has these weights") as caught:

@@ -9,7 +9,10 @@ from raylm.config.train import TrainConfig
 from tests.support.source_files import FILES, ROOT
 
 NAMES = list_advised_names(TrainConfig)
-LONG_ADVICE = re.compile(rf" (?:{'|'.join(map(re.escape, NAMES))})=")
+KEYS = "|".join(map(re.escape, NAMES))
+COMPOUND_KEYS = "|".join(re.escape(key) for key in NAMES if "_" in key)
+LONG_ADVICE = re.compile(rf" (?:{KEYS})=|(?i:set|raise|lower|reduce) (?:{COMPOUND_KEYS})")
+"""Without a value, a one-word name such as `system` would read as an ordinary word, so it keeps its section."""
 
 
 def test_each_short_name_means_its_setting() -> None:

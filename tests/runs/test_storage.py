@@ -138,7 +138,7 @@ def test_a_run_that_stopped_early_is_finished_unless_its_export_is_incomplete(tr
     finished = read_files(tmp_path / "one")
     assert train(*settings) == result
     assert read_files(tmp_path / "one") == finished
-    with pytest.raises(CheckpointError, match=r"steps was 3 and is now 9.*raise training\.early_stopping_patience"):
+    with pytest.raises(CheckpointError, match=r"steps was 3 and is now 9.*raise early_stopping_patience"):
         train(*settings, "max_steps=9")
     delete_path(tmp_path / "one/export/config.json")
     assert train(*settings).steps == 2

@@ -113,4 +113,4 @@ def test_a_scheduler_warns_about_trials_with_a_single_evaluation(
     sweep["base"] |= {"training.eval_interval_steps": None, "training.evals_per_epoch": "auto"}
     configs = load_sweep(sweep, {"scheduler": "asha", "training.max_steps": max_steps})
     SweepData(configs.check(), tmp_path, TrialPlanner(configs, Machines(host_bytes=0, use_gpu=False)).plan)
-    assert ("training.evals_per_epoch" in caplog.text) == warns
+    assert ("evals_per_epoch" in caplog.text) == warns

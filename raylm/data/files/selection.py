@@ -53,7 +53,7 @@ def select_files(source: SourceConfig, setting: str, *, for_training: bool = Tru
         raise DataError(listing.where, "is not a Hub dataset, so it has no revisions.", "Remove `revision`.")
     if not listing.is_folder or SAVED_STATE in listing.paths:
         for name in source.model_dump(include={"config", "split"}, exclude_none=True):
-            remedy = f"Remove `{name}`, or use the dataset's top folder. To limit training rows, set data.max_rows."
+            remedy = f"Remove `{name}`, or use the dataset's top folder. To limit training rows, set max_rows."
             raise DataError(listing.where, f"has no {name}s.", remedy)
     layout = read_layout(listing, source.config) if listing.is_folder else FolderLayout({}, list(listing.paths))
     images = list(filter(is_image, listing.unread))

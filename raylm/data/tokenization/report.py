@@ -32,7 +32,7 @@ logger = logging.getLogger(__name__)
 
 FIX_ROW = "Fix the row, or set on_bad_row=quarantine."
 _SKIP_BUG = "To skip such rows until it's fixed, set on_bad_row=quarantine."
-_FIX_LENGTH = "To use longer rows, raise data.max_seq_len or change data.truncation."
+_FIX_LENGTH = "To use longer rows, raise max_seq_len or change data.truncation."
 _MAX_DROPPED_RATIO = 0.05
 _MIN_JUDGED_ROWS = 100
 """A partly read dataset counts as at least this large, so that one bad row among its first few can't stop a run."""
@@ -116,7 +116,7 @@ class SourceReport:
         """Logs the fraction of dropped tokens."""
         logger.warning(
             "%s: %.1f%% of the tokens in %s are dropped, because rows are truncated or rejected. `raylm data stats` "
-            "shows why. If the rows are too long, raise data.max_seq_len.",
+            "shows why. If the rows are too long, raise max_seq_len.",
             where,
             100 * self.dropped_ratio,
             self.path,
@@ -223,7 +223,7 @@ class DataReport:
             reasons = ", ".join(f"{reason} {count}" for reason, count in counts.items())
             advice = _describe_first_bad_row([row for row in self.rejected if row.source == number])
             if source.used:
-                advice += " To skip these rows, raise data.max_bad_ratio."
+                advice += " To skip these rows, raise max_bad_ratio."
             raise DataError(
                 f"{where}: {source.path}" if len(self.sources) > 1 else where,
                 f"{num_bad} of {num_rows} rows are rejected ({reasons}), more than max_bad_ratio={max_bad_ratio}.",

@@ -420,7 +420,7 @@ def check_validation_sets(config: TrainConfig, table: TokenTable) -> None:
     for source, count in zip(config.data.eval, table.count_examples(), strict=False):
         if not count:
             where = f"data.eval: {format_path(source.path)}"
-            raise DataError(where, "has no usable rows.", "Remove it, or check data.max_rows.")
+            raise DataError(where, "has no usable rows.", "Remove it, or check max_rows.")
 
 
 def make_reference_caches(config: TrainConfig, run: RunDir) -> tuple[Cache, ...]:

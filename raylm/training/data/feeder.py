@@ -165,7 +165,7 @@ class WindowChecker:
             DataError: A dataset has too many rejected rows.
         """
         job = self._job
-        remedy = f"See {job.run_dir.path / REJECTED_FILE}. To skip these rows, raise data.max_bad_ratio."
+        remedy = f"See {job.run_dir.path / REJECTED_FILE}. To skip these rows, raise max_bad_ratio."
         is_partial = number + 1 < len(job.dataset.windows)
         tolerance = _SAMPLING_TOLERANCE if is_partial and job.config.data.shuffle else 0
         total.check_bad_ratio(

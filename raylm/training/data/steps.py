@@ -210,7 +210,7 @@ def _choose_epochs(objective: ObjectiveConfig, num_examples: float, batch_size: 
 
 def _suggest_more_steps(config: TrainConfig) -> str:
     batch_size = config.training.batch_size
-    epochs = f"training.num_epochs ({config.training.epoch_limit or 1:g})"
+    epochs = f"num_epochs ({config.training.epoch_limit or 1:g})"
     if batch_size > 1:
-        return f"Lower training.global_batch_size ({batch_size}), or raise {epochs}."
+        return f"Lower global_batch_size ({batch_size}), or raise {epochs}."
     return f"Raise {epochs}."

@@ -153,7 +153,7 @@ def _list_free_nodes(nodes: Sequence[Node]) -> list[Node]:
 
 
 def _make_worker_demand(cluster: ClusterConfig, resources: Resources) -> Demand:
-    remedy = "Reduce cluster.num_workers or cluster.cpus_per_worker, or use a larger cluster."
+    remedy = "Reduce num_workers or cpus_per_worker, or use a larger cluster."
     if resources.use_gpu:
         remedy = "Reduce the number of workers, or set use_gpu=false."
     count = cluster.min_workers
@@ -172,7 +172,7 @@ def _find_worker_shortage(cluster: ClusterConfig, resources: Resources, nodes: S
         "cluster.num_workers",
         f"{format_count(cluster.min_workers, 'worker')} of {format_count(resources.cpus_per_worker, 'CPU')} and "
         f"one CPU for data loading need {needed} CPUs, but the cluster has {total:g}.",
-        "Reduce cluster.num_workers or cluster.cpus_per_worker, or use a larger cluster. "
+        "Reduce num_workers or cpus_per_worker, or use a larger cluster. "
         f"On a single machine, ray start --head --num-cpus {needed} also works with fewer cores.",
     )
 
@@ -196,7 +196,7 @@ def make_unshared_error(run: RunDir, hosts: Sequence[str]) -> ClusterError:
     return ClusterError(
         "output",
         f"{run.path} is not the same folder on {join_names(hosts)}, or is read-only there.",
-        "Set output or run.storage_path to a folder that all nodes share, or run.storage_path to a URL such as "
+        "Set output or storage_path to a folder that all nodes share, or storage_path to a URL such as "
         "s3://bucket/runs.",
     )
 
@@ -216,7 +216,7 @@ def wait_for_results(run: RunDir, find_missing_result: Callable[[], str | None])
             raise ClusterError(
                 str(run.path),
                 f"the workers have finished, but {missing} is not visible on this machine.",
-                "Set output or run.storage_path to a folder that all nodes share.",
+                "Set output or storage_path to a folder that all nodes share.",
             )
         time.sleep(0.5)
 

@@ -241,7 +241,7 @@ class _StartTimeout:
             raise ClusterError(
                 "cluster.num_workers",
                 f"the cluster had no free resources for {self._needed} within {self._timeout_s:.0f} s.",
-                "See `ray status`. Use fewer or smaller workers, or a larger cluster.start_timeout_s.",
+                "See `ray status`. Use fewer or smaller workers, or a larger start_timeout_s.",
             )
         if waited_s > _SHORT_WAIT_S and (self._run_dir / STOP_FILE).exists():
             problem = f"the run was asked to stop while waiting for {self._needed}."

@@ -65,7 +65,7 @@ def check_memory(
     """
     if not machines.has_known_size:
         if machines.use_gpu and config.cluster.num_workers == "auto":
-            logger.warning("The GPUs' size is unknown, so the run uses one GPU. For more, set cluster.num_workers.")
+            logger.warning("The GPUs' size is unknown, so the run uses one GPU. For more, set num_workers.")
         return None
     if machines.gpu and machines.gpu.is_busy:
         logger.warning(
@@ -77,7 +77,7 @@ def check_memory(
         estimate = search_layouts(config, workload, machines, fewest=fewest)
     except Exception as error:  # a model's own code may train, but not be prepared without weights
         logger.warning(
-            "The run's memory can't be planned, so set cluster.num_workers and training.strategy yourself: %s",
+            "The run's memory can't be planned, so set num_workers and training.strategy yourself: %s",
             first_line(error),
         )
         return None

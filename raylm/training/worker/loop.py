@@ -114,7 +114,7 @@ def _describe_remedy(run: Run) -> str:
     """Returns advice for a non-finite loss or gradient in an attempt's first step, before any update has been made."""
     if run.job.start_from is None:
         return "The base model already produces these values: try precision=fp32 with resume=auto."
-    problem = f"{run.job.start_from.name} already has these weights. Lower optimizer.learning_rate, and"
+    problem = f"{run.job.start_from.name} already has these weights. Lower learning_rate, and"
     if run.job.start_from.parent != run.job.run_dir.checkpoints:
         return f"{problem} start in a new output, from an older checkpoint (resume=PATH) or the base model."
     return (

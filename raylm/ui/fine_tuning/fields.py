@@ -35,8 +35,8 @@ FIELDS = {
     "run.seed": JobField("seed", "Seed"),
 }
 LABELS = {field.name: field.label for field in FIELDS.values()}
-_SETTING = re.compile(r"(?<![\w./'-])(?:\w+(?:\.\w+)+|\w+(?=: \{|`|=))")
-"""A dotted name, a short name with its value, or a dataset's key in YAML or backticks."""
+_SETTING = re.compile(r"(?<![\w./'-])(?:\w+(?:\.\w+)+|\w+(?=: \{|`|=)|\w+_\w+\b(?!/))")
+"""A dotted name, a short name with its value or an underscore, or a dataset's key in YAML or backticks."""
 
 
 def add_form_labels(message: str) -> str:
@@ -56,9 +56,10 @@ def add_request_fields(message: str) -> str:
 
 
 def _add_names(message: str, place: str, names: dict[str, str]) -> str:
-    advised = {name: key for key, name in list_advised_names(TrainConfig).items() if f"{name}=" in message}
+    short_names = list_advised_names(TrainConfig)
+    advised = {name: key for key, name in short_names.items() if "_" in name or f"{name}=" in message}
     keys = {word: advised.get(word, word) for word in _SETTING.findall(message) if word != "output"}
-    if known := [f"{word} is {names[key]}" for word, key in keys.items() if key in names]:
+    if known := [f"{word} is {names[key]}" for word, key in keys.items() if names.get(key, word) != word]:
         message += f" {place}, {'; '.join(known)}."
     others = [word for word, key in keys.items() if key not in names and "." in key and find_field(TrainConfig, key)]
     if others:

@@ -59,7 +59,7 @@ def test_quarantine_continues_below_the_limit_and_writes_the_rows(tmp_path: Path
     report.write_rejected(tmp_path / "rejected.jsonl")
     lines = [json.loads(line) for line in (tmp_path / "rejected.jsonl").read_text().splitlines()]
     assert lines[0] == {"file": "a.json", "index": 3, "line": 12, "reason": "malformed", "problem": "has no messages."}
-    with pytest.raises(DataError, match=r"2 of 10 rows are rejected.*raise data\.max_bad_ratio"):
+    with pytest.raises(DataError, match=r"2 of 10 rows are rejected.*raise max_bad_ratio"):
         report.check("data.train", on_bad_row="quarantine", max_bad_ratio=0.1)
 
 

@@ -130,7 +130,7 @@ def test_minutes_count_the_time_of_steps() -> None:
             "evals_per_epoch can't be combined with eval_interval_st",
         ),
         (["checkpoint.interval_steps=5", "checkpoint.interval_minutes=2"], "set interval_steps=null"),
-        (["training.evals_per_epoch=2"], r"need data\.eval\. Set data\.eval or data\.eval_ratio"),
+        (["training.evals_per_epoch=2"], r"need data\.eval\. Set data\.eval or eval_ratio"),
     ],
 )
 def test_intervals_that_cannot_be_used(settings: list[str], message: str) -> None:

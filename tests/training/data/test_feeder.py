@@ -131,7 +131,7 @@ def test_the_ratio_of_bad_rows_is_that_of_all_windows_so_far_also_after_a_restar
     if num_bad == 24:
         assert len(restarted.prepare(2).lengths) == 16
     else:
-        with pytest.raises(DataError, match=r"25 of 120 rows are rejected.*raise data\.max_bad_ratio"):
+        with pytest.raises(DataError, match=r"25 of 120 rows are rejected.*raise max_bad_ratio"):
             restarted.prepare(2)
 
 

@@ -181,11 +181,11 @@ def test_the_steps_of_several_windows_are_counted_only_for_a_reason_and_if_the_e
         (
             [],
             9,
-            "The run has only 9 steps, so the model won't learn much. Lower training.global_batch_size (16), or raise ",
+            "The run has only 9 steps, so the model won't learn much. Lower global_batch_size (16), or raise ",
         ),
         (["training.global_batch_size=1"], 9, "much. Raise "),
         ([], 20, ""),
-        (["training.num_epochs=2.5"], 12, "or raise training.num_epochs (2.5)."),
+        (["training.num_epochs=2.5"], 12, "or raise num_epochs (2.5)."),
         (["training.num_epochs=10"], 50, ""),
         (["training.max_steps=3"], 3, ""),
         (["training.max_steps=50"], 12, "only 12 steps, not max_steps=50, because of num_epochs=2."),

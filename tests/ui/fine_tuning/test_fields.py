@@ -9,8 +9,8 @@ from raylm.ui.fine_tuning.fields import add_form_labels, add_request_fields
     ("message", "addition"),
     [
         (
-            "Raise data.max_seq_len or change data.truncation.",
-            " In the form, data.max_seq_len is “Max sequence length”. Only the command line can set data.truncation.",
+            "Raise max_seq_len or change data.truncation.",
+            " In the form, max_seq_len is “Max sequence length”. Only the command line can set data.truncation.",
         ),
         (
             "Set method=full and compile=false, not x=1.",
@@ -19,6 +19,7 @@ from raylm.ui.fine_tuning.fields import add_form_labels, add_request_fields
         ("Set lora.rank=4, or lora.rank=2.", " In the form, lora.rank is “LoRA rank”."),
         ("Use {path: a.csv, columns: {prompt: q}}.", " In the form, columns is the role you choose for each column."),
         ("data.train.csv: has 0.5 columns, like a/data.eval and 'run.seed'.", ""),
+        ("max_steps/a.csv: has no column agent_reply, unlike num_epochs.csv.", ""),
         ("If you trust that code, run `raylm explain a --trust-remote-code`.", ""),
     ],
 )
@@ -28,6 +29,7 @@ def test_labels_follow_the_message(message: str, addition: str) -> None:
 
 def test_the_api_gets_its_own_names() -> None:
     assert add_request_fields("Set method=qlora.").endswith("qlora. In a request, method is recipe.")
+    assert add_request_fields("Raise max_seq_len.") == "Raise max_seq_len."
 
 
 def test_resuming_does_not_need_the_command_line() -> None:
