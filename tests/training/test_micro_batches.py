@@ -220,7 +220,7 @@ def test_a_setting_that_prevents_sharing_is_named(configure: Configure, caplog: 
     assert read_curve(run_dir, "train/computed_tokens") == read_curve(run_dir, "train/tokens")
 
 
-@pytest.mark.parametrize("advice", ["data.loss_on=last_assistant", "data.template=qwen2_5"])
+@pytest.mark.parametrize("advice", ["loss_on=last_assistant", "template=qwen2_5"])
 def test_the_advice_for_a_model_that_cannot_share_works_with_tool_calls(
     advice: str, configure: Configure, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -269,10 +269,10 @@ def test_a_model_that_cannot_pack_gets_one_sequence_per_micro_batch(
 @pytest.mark.parametrize(
     ("num_examples", "group_size", "advice"),
     [
-        (1000, 1, "training.global_batch_size=8"),
-        (1000, 2, "training.global_batch_size=8"),
-        (100, 1, "cluster.num_workers=4"),
-        (100, 2, "cluster.num_workers=8"),
+        (1000, 1, "global_batch_size=8"),
+        (1000, 2, "global_batch_size=8"),
+        (100, 1, "num_workers=4"),
+        (100, 2, "num_workers=8"),
     ],
 )
 def test_following_the_advice_for_idle_workers_ends_the_warning(

@@ -435,7 +435,7 @@ def test_the_plan_shows_what_auto_chooses(make_plan: Any, write_dataset: Any) ->
     plan = make_plan(f"data.train={data}", "data.max_seq_len=512", *automatic)
     assert plan.steps == 200
     assert "each with 2 examples" in str(plan)
-    chosen = "training.global_batch_size=2 training.num_epochs=2.5 training.micro_batch_tokens=1024"
+    chosen = "global_batch_size=2 num_epochs=2.5 micro_batch_tokens=1024"
     assert f"auto            {chosen}" in format_plan(plan)
 
 
