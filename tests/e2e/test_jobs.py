@@ -198,7 +198,7 @@ def test_train_on_dataset_runs_as_a_job(submit: Submit, tiny_model_dir: Path, tm
     options = [f"--model={tiny_model_dir}", f"--data={tickets}", f"--output={run_dir}"]
     job = submit("python", "jobs/train_on_dataset.py", *options)
     assert job.returncode == 0, job.stdout[-4000:]
-    assert re.search(r"tokens +1 window, tokenized by Ray Data", job.stdout), job.stdout
+    assert re.search(r"tokens +all tokenized by Ray Data", job.stdout), job.stdout
     assert (run_dir / "export/model.safetensors").is_file()
     for noise in ("Running Dataset", "pid="):
         assert noise not in job.stdout

@@ -58,7 +58,7 @@ def test_only_a_ray_dataset_is_tokenized_by_ray_data_and_the_losses_are_equal(
         caplog.clear()
         executions.clear()
         in_process.train(settings, data | {"run.output": str(tmp_path / str(number))})
-        assert f"1 window, {origin}" in caplog.text
+        assert f"all {origin}" in caplog.text
         assert ("raylm-train-0" in executions) == ("Ray Data" in origin)
         assert read_losses(tmp_path / str(number)) == read_losses(tmp_path / "0")
     with pytest.raises(ConfigError) as caught:

@@ -227,7 +227,7 @@ def test_a_sweep_gives_up_if_the_cluster_stays_busy(
             raylm.sweep(sweep, {"cluster.start_timeout_s": 1})
     finally:
         ray_cluster.util.remove_placement_group(others)
-    assert "1 window, tokenized by Ray Data" in caplog.text
+    assert "all tokenized by Ray Data" in caplog.text
     wait_until_free(ray_cluster)
     with pytest.raises(ConfigError, match=r"space\.optimizer\.learning_rate.* is now \[1\.0\]"):
         raylm.sweep(resume=sweep["output"], overrides={f"space.{RATE}": {"choice": [1.0]}})

@@ -166,7 +166,7 @@ def prepare_data(
     dataset = split_into_windows(train, scratch, uses_ray="always" if always_on_ray else "if_large")
     reader = open_reader(config, dataset, show_progress=partial(_show_progress, folder))
     window, report = reader.read(0)
-    windows = "1 window," if len(dataset.windows) == 1 else f"{len(dataset.windows):,} windows, the first"
+    windows = "all" if len(dataset.windows) == 1 else f"{len(dataset.windows):,} windows, the first"
     logger.info("%s", format_labeled([("tokens", f"{windows} {reader.origin}")]))
     report.write_rejected(folder / REJECTED_FILE)
     report.check_malformed(data_config.on_bad_row)

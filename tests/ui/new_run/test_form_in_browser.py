@@ -6,6 +6,7 @@ import pytest
 from playwright.sync_api import Route, expect
 
 import raylm
+from tests.data.support import write_rows
 from tests.support.ports import free_port
 from tests.ui.api import make_chats, open_api
 from tests.ui.browser import open_page
@@ -63,7 +64,7 @@ def test_a_clone_repeats_the_request_until_the_form_changes(tmp_path: Path) -> N
 
 
 def test_the_form_plans_again_only_when_it_matters_and_outlives_its_view(tmp_path: Path, tiny_model_dir: Path) -> None:
-    (tmp_path / "chats.jsonl").write_text(make_chats(20))
+    write_rows(tmp_path / "chats.jsonl", make_chats(20))
     plans: list[Route] = []
     with raylm.serve_ui(tmp_path, {"port": free_port(), "models": [str(tiny_model_dir)]}) as ui, open_page() as page:
         page.route("**/plotly.min.js", lambda route: route.abort())
