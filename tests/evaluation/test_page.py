@@ -47,7 +47,7 @@ def test_the_command_in_a_report_adds_answers_to_it(
         assert command not in Page(html).text
     (link,) = Page(report.read_text()).find("a")
     assert "Evaluation of my_run" in (run / unquote(link["href"] or "")).read_text()
-    assert "held-out loss" in Page(report.read_text()).text
+    assert "held-out: loss" in Page(report.read_text()).text
 
     train(settings, ["resume=auto", f"max_steps={step + 1}"])
     assert f"Answers at step {step}," in report.read_text()
@@ -98,8 +98,8 @@ def test_the_page_and_the_report_lead_with_the_verdicts(tmp_path: Path, output: 
     for shown in (page, Page((folder / "run/report.html").read_text())):
         words = " ".join(shown.text.split())
         assert (
-            "base trained on rows.jsonl (method full, objective sft) worse last accuracy 90.0% → 10.0% on 30 rows "
-            "better chats loss 2 → 1 on 30 rows within noise quiz0"
+            "base trained on rows.jsonl (method full, objective sft) worse last: accuracy 90.0% → 10.0% on 30 rows "
+            "better chats: loss 2 → 1 on 30 rows within noise quiz0"
         ) in words
         assert "Step 1 compared with the base model. 2 more not shown." in words
     assert [link["href"] for link in page.find("a")] == links
