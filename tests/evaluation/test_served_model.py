@@ -121,11 +121,11 @@ def test_a_failed_reward_is_not_a_result(url: str, settings: dict[str, Any], ray
     functions = tmp_path / "score.py"
     settings |= {"model": f"{url}#echo", "rewards": [f"{functions}:short", f"{functions}:constant"]}
     functions.write_text(FLAKY.replace("[1]", "[2]"))
-    with pytest.raises(ConfigError, match=r"no completion has a reward\. .*IndexError.* run the same command again"):
+    with pytest.raises(ConfigError, match=r"no completion has a reward\. .*IndexError"):
         raylm.evaluate(settings)
     functions.write_text(FLAKY)
     (tmp_path / "down").touch()
-    result, *sources = raylm.evaluate(settings).results
+    result, *sources = raylm.evaluate(settings, resume=True).results
     assert result.notes == {"echo": {"without a reward": 1, "with a failed reward": 1, "with a diverged reward": 2}}
     assert result.scores["echo"].value == 1.5
     assert [source.metric for source in sources] == ["rewards/short", "rewards/constant"]

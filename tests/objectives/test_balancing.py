@@ -19,6 +19,7 @@ from tests.support.families import BATCH, IDS, build_random_model
 from tests.support.gradient_check import CHECK, CHECKPOINTING, LISA, SHARDED
 from tests.support.gradient_faults import AGREE, record_messages
 from tests.support.ranks import Ranks, train_rank
+from tests.support.tiny_model import build_tokenizer
 from tests.training.support import ONE_MICRO_BATCH, Rows, make_config, run_in_process
 
 BALANCE = "loss.router_aux_loss_coef=0.5"
@@ -79,7 +80,9 @@ def test_only_training_steps_with_labels_have_the_loss() -> None:
 @pytest.fixture(scope="module")
 def model(tmp_path_factory: pytest.TempPathFactory) -> Path:
     folder = tmp_path_factory.mktemp("experts")
-    settings = SETTINGS["qwen3_moe"] | {"vocab_size": 200, "initializer_range": 0.2}
+    tokenizer = build_tokenizer()
+    tokenizer.save_pretrained(folder)
+    settings = SETTINGS["qwen3_moe"] | {"vocab_size": len(tokenizer), "initializer_range": 0.2}
     build_random_model("qwen3_moe", settings).save_pretrained(folder)
     return folder
 
