@@ -221,7 +221,7 @@ class TrainConfig(BaseConfig):
         if (training.has_eval_interval or training.eval_on_start is True) and not self.data.has_evaluation:
             raise ValueError(
                 "training.evals_per_epoch, eval_interval_* and eval_on_start need data.eval. Set data.eval or "
-                "data.eval_ratio, or remove them"
+                "eval_ratio, or remove them"
             )
         if training.early_stopping_patience and not self.evaluates_during_run:
             raise ValueError(
