@@ -5,7 +5,7 @@ from typing import Annotated, Literal, Self
 
 from pydantic import Field, field_validator, model_validator
 
-from raylm.config.base import BaseConfig, OptionalSection
+from raylm.config.base import BaseConfig, OptionalSection, ValueT
 
 TrackerName = Literal["tensorboard", "wandb", "mlflow"]
 Name = Annotated[str, Field(min_length=1, max_length=128)]
@@ -56,7 +56,7 @@ class MetricsConfig(BaseConfig):
     """Trackers that receive the metrics (docs/metrics.md). metrics.jsonl and the report are always written."""
 
     report_to: tuple[TrackerName, ...] = ("tensorboard",)
-    """Trackers: any of `tensorboard` (event files in the run directory), `wandb` and `mlflow`."""
+    """Trackers: any of `tensorboard` (event files in the run directory), `wandb` and `mlflow`, or `none`."""
     log_interval_steps: int = Field(default=1, ge=1)
     """Log to metrics.jsonl every N steps. Metrics are only read from the device on those steps."""
     project: Name = "raylm"
@@ -69,6 +69,11 @@ class MetricsConfig(BaseConfig):
     """Tags such as `baseline` or `team=nlp`. MLflow stores the latter as name and value."""
     wandb: OptionalSection[WandbConfig] = WandbConfig()
     mlflow: OptionalSection[MlflowConfig] = MlflowConfig()
+
+    @field_validator("report_to", mode="before")
+    @classmethod
+    def read_none(cls, value: ValueT) -> ValueT | tuple[()]:
+        return () if value == "none" else value
 
     @field_validator("report_to")
     @classmethod

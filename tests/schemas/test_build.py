@@ -102,6 +102,7 @@ CASES = [
     ("train", RUN + "data: {eval: [a.csv, {path: b.csv, name: b}]}", "path: b.csv, ", ""),
     ("train", RUN + "metrics: {report_to: [wandb], wandb.entity: me}", "entity", "entiti"),
     ("train", RUN + "metrics: {report_to: wandb, tags: a}", "wandb", "wand"),
+    ("train", SHORT + "report_to: none", "none", "non"),
     ("train", RUN + "lora: {target_modules: q_proj, trainable_token_indices: 7}", "7", "x"),
     ("sweep", SWEEP + "space: {lora.rank: {choice: 4}}", "choice", "integers"),
     ("sweep", SWEEP + "space: {lora.rank: {choice: [4, 8]}}\nsearch: optuna", "optuna", "optima"),
