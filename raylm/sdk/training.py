@@ -286,6 +286,7 @@ def start_or_resume_sweep(
         raise ConfigError(
             "retry_failed", "only applies when resuming a sweep.", "Set resume too, or remove retry_failed."
         )
+    logger.info("preparing the sweep")
     if isinstance(resume, str | os.PathLike) and resume != "auto":
         if config is not None:
             problem = "can't be combined with resume=DIR, which uses the saved configuration."

@@ -63,6 +63,7 @@ def outline_sweep(config: SweepConfig, source: str = "") -> SweepOutline:
     Raises:
         RaylmError: The output folder is already in use, or the settings, model or data fail a check.
     """
+    logger.info("checking the sweep")
     sweep_dir = _locate_new_sweep(config)
     configs, samples = _check(config, sweep_dir, source)
     from raylm.tuning.datasets import SweepData
@@ -208,7 +209,6 @@ def _locate_new_sweep(config: SweepConfig) -> Path:
 
 def _check(config: SweepConfig, sweep_dir: Path, source: str) -> tuple[TrialConfigs, Samples]:
     """Runs all checks that need neither Ray nor the tokenized data."""
-    logger.info("checking the sweep's settings")
     with _name_file_in_errors(source):
         configs = TrialConfigs(config, sweep_dir)
         _check_urls(configs.config)
