@@ -15,10 +15,10 @@ HARNESS = "lm_eval:"
 WHOLE_ANSWER = r"(?s)\S.*\S|\S"
 MetricName = Literal[
     "accuracy",
-    "nll",
+    "loss",
     "perplexity",
-    "nll_per_byte",
-    "nll_per_completion",
+    "loss_per_byte",
+    "loss_per_completion",
     "reward",
     "exact_match",
     "chrf",
@@ -150,8 +150,8 @@ class EvaluateConfig(BatchSamplingConfig, InferenceConfig):
     `data.system` exported with `model`. For a server, that's only known for losses and multiple-choice tasks."""
     metrics: tuple[MetricName, ...] = ()
     """Metrics to report. `exact_match`, `chrf` and `finished` (the share that end by themselves) score generated
-    answers to `data`. `nll` is the loss in nats per token; `nll_per_byte` is comparable across tokenizers. Default:
-    accuracy for tasks and preference pairs, nll and perplexity for other datasets."""
+    answers to `data`. `loss` is the negative log-likelihood in nats per token; `loss_per_byte` is comparable across
+    tokenizers. Default: accuracy for tasks and preference pairs, loss and perplexity for other datasets."""
     find_near_duplicates: bool = True
     """When evaluating a run, reread its training data to report near duplicates and keep training rows out of
     comparisons."""

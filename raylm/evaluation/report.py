@@ -287,7 +287,7 @@ def _find_problem(metric: str, old: Sequence[RowResult], new: Sequence[RowResult
     if not _have_same(old, new, "loss_on") or any(line.get("loss_on") == "all" for line in new):
         return "the two losses may cover different text. Evaluate both models with loss_on=assistant"
     if METRICS[metric].size == "tokens":
-        return f"{metric} is not comparable across different tokens, but nll_per_byte is"
+        return f"{metric} is not comparable across different tokens, but loss_per_byte is"
     return ""
 
 
@@ -320,8 +320,8 @@ def _select_metrics(old: Sequence[RowResult], new: Sequence[RowResult], names: S
     if not available:
         return []
     if _have_same_tokens(old, new):
-        return ["nll", "perplexity"]
-    return ["nll_per_byte"]
+        return ["loss", "perplexity"]
+    return ["loss_per_byte"]
 
 
 def _have_same_tokens(old: Sequence[RowResult], new: Sequence[RowResult]) -> bool:

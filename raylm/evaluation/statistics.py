@@ -53,10 +53,10 @@ class Metric:
 
 METRICS = {
     "accuracy": Metric(value="correct"),
-    "nll": Metric(value="nats", size="tokens"),
+    "loss": Metric(value="nats", size="tokens"),
     "perplexity": Metric(value="nats", size="tokens", exp=True, low=1.0),
-    "nll_per_byte": Metric(value="nats", size="bytes"),
-    "nll_per_completion": Metric(value="nats"),
+    "loss_per_byte": Metric(value="nats", size="bytes"),
+    "loss_per_completion": Metric(value="nats"),
     "reward": Metric(value="reward", low=-math.inf),
     "exact_match": Metric(value="exact_match"),
     "chrf": Metric(value="chrf", high=100.0),

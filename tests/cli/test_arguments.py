@@ -77,7 +77,7 @@ def test_a_command_own_options_can_be_spelled_as_settings() -> None:
         ("train M data=f", "target_modules=[q] lora=null target_modules=[v]", "target_modules=[v]"),
         ("sweep M trials=1 space.learning_rate=suggested", "set.rewards=a rewards=b --rewards c", "rewards=[a,b,c]"),
         ("evaluate M", "--tasks piqa --tasks gsm8k", "tasks=[piqa,gsm8k]"),
-        ("evaluate M data=f", "metrics=exact_match,chrf metrics=nll", "metrics=[exact_match,chrf,nll]"),
+        ("evaluate M data=f", "metrics=exact_match,chrf metrics=loss", "metrics=[exact_match,chrf,loss]"),
         ("serve M", "engine.a=1 'engine={b: 2}' 'engine={c: 3}'", "'engine={a: 1, b: 2, c: 3}'"),
     ],
 )

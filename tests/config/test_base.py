@@ -24,7 +24,7 @@ RUN = {"model": "m", "data": "d"}
 NOT_ITEMS = ("num_workers", "num_replicas", "uniform", "loguniform", "integers", "log_integers", "environment")
 """Ranges, and a setting whose single value is a class rather than one of its functions."""
 ITEMS = {
-    "EvaluateConfig.metrics": "nll",
+    "EvaluateConfig.metrics": "loss",
     "LoraConfig.trainable_token_indices": 0,
     "MetricsConfig.report_to": "wandb",
     "ServeConfig.models": {"model": "m"},
@@ -88,6 +88,10 @@ def test_an_item_can_be_an_object() -> None:
     assert DataConfig.model_validate({"train": source}).train == (source,)
     assert DataConfig.model_validate({"train": Path("a")}).train == (source,)
     assert len(TrainerConfig.model_validate({"callbacks": Callback()}).callbacks) == 1
+
+
+def test_report_to_none_turns_off_the_trackers() -> None:
+    assert load_config(TrainConfig, RUN, ["report_to=none"]).metrics.report_to == ()
 
 
 def test_other_values_keep_their_meaning() -> None:

@@ -287,7 +287,7 @@ def test_quantize_runs_as_a_job(submit: Submit, tmp_path: Path) -> None:
     assert (output / "model.safetensors").stat().st_size < (base / "model.safetensors").stat().st_size / 2
     assert (output / "chat_template.jinja").read_text() == (run / "export/chat_template.jinja").read_text()
     assert read_record(output) == replace(read_record(run / "export"), kept_ratio=None, dtype_ratios={})
-    result = raylm.evaluate(output, against=run, data=data, metrics="nll", output=tmp_path / "evals")
+    result = raylm.evaluate(output, against=run, data=data, metrics="loss", output=tmp_path / "evals")
     original, quantized = (score.value for score in result.results[0].scores.values())
     assert quantized == pytest.approx(original, rel=0.05)
 

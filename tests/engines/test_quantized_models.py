@@ -27,7 +27,7 @@ def test_the_loss_matches_transformers(kind: str, tmp_path: Path) -> None:
     model = build_tiny_model(tmp_path / "model", hidden_size=64)
     folder = write_quantized(model, tmp_path / kind, kind)
     ids = list(range(20, 50))
-    result = raylm.evaluate(folder, data=[{"input_ids": ids}], metrics="nll", output=tmp_path / "evals")
+    result = raylm.evaluate(folder, data=[{"input_ids": ids}], metrics="loss", output=tmp_path / "evals")
     (score,) = result.results[0].scores.values()
     assert score.value == pytest.approx(-compute_log_probs(folder, ids).mean().item(), abs=1e-3)
 

@@ -34,7 +34,7 @@ def test_each_engine_starts_once_and_a_shared_base_is_reused(
     first = build_tiny_model(tmp_path / "first/tiny-llama", initializer_range=0.3)
     second = build_tiny_model(tmp_path / "second/tiny-llama", initializer_range=0.2)
     moved = shutil.copytree(first, tmp_path / "moved/tiny-llama")
-    settings = {"against": tiny_model_dir, "metrics": ["exact_match", "nll"], "max_tokens": 2, "sample_completions": 0}
+    settings = {"against": tiny_model_dir, "metrics": ["exact_match", "loss"], "max_tokens": 2, "sample_completions": 0}
     reports = []
     for model, num_loads in ((first, 2), (second, 3), (moved, 3)):
         data = [write_rows(model.with_name(f"{number}.jsonl"), [row]) for number, row in enumerate(ROWS)]
@@ -88,7 +88,7 @@ def test_the_rows_key_has_the_settings_that_matter(
     data = str(write_rows(tmp_path / "rows.jsonl", ROWS))
     keys = []
     for each in ({}, settings):
-        config = EvaluateConfig(model="m", data=data, metrics=["chrf", "nll"], **{"max_tokens": 2, **each})
+        config = EvaluateConfig(model="m", data=data, metrics=["chrf", "loss"], **{"max_tokens": 2, **each})
         answered, scored = read_dataset_jobs(config)
         answered = limit_answers(config, answered, [])
         keys.append(
@@ -149,5 +149,5 @@ def test_rows_with_samples_are_timed_separately(
     progress = Mock(wraps=show_rows)
     monkeypatch.setattr("raylm.evaluation.measure.show_rows", progress)
     data = write_rows(tmp_path / "rows.jsonl", [{"prompt": f"{number}?", "response": "a"} for number in range(5)])
-    raylm.evaluate(tiny_model_dir, data=data, metrics="nll", sample_completions=2, output=tmp_path / "evals")
+    raylm.evaluate(tiny_model_dir, data=data, metrics="loss", sample_completions=2, output=tmp_path / "evals")
     assert [call.args for call in progress.call_args_list] == [("scoring", 3), ("scoring and sampling", 2)]

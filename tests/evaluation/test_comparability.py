@@ -45,7 +45,7 @@ def evaluate(output: Path, model: Path, rows: list[Any] | None = None, **setting
     return raylm.evaluate({"model": model, "output": output, "sample_completions": 0, **settings})
 
 
-@pytest.mark.parametrize(("answer", "metric"), [("z", "nll_per_byte"), ("x", "nll")])
+@pytest.mark.parametrize(("answer", "metric"), [("z", "loss_per_byte"), ("x", "loss")])
 def test_equal_token_counts_are_not_enough(
     tiny_model_dir: Path, other: Path, tmp_path: Path, answer: str, metric: str
 ) -> None:
@@ -58,7 +58,7 @@ def test_token_ids_must_mean_the_same_to_both_models(tiny_model_dir: Path, other
     with pytest.raises(DataError, match="line 2: is pretokenized"):
         evaluate(tmp_path / "e", tiny_model_dir, rows, against=other)
     assert not (tmp_path / "e/.cache").exists()
-    assert evaluate(tmp_path / "e", tiny_model_dir, rows[:1], against=other).results[0].metric == "nll"
+    assert evaluate(tmp_path / "e", tiny_model_dir, rows[:1], against=other).results[0].metric == "loss"
     folders = [evaluate(tmp_path / "apart", model, rows).folders[model.name] for model in (tiny_model_dir, other)]
     with pytest.raises(DataError, match="need the same tokenizer"):
         raylm.compare(*folders)

@@ -54,7 +54,7 @@ def test_near_duplicates_are_reported_but_do_not_change_the_check(
     tuned = write_results(tmp_path / "tuned", [0.1] * 30 + other_nats)
     example = DuplicateExample("a.csv: line 2", "my order 1", "a.csv: line 9", "my order 2")
     store_duplicates(tuned, "tickets", NearDuplicates(num_rows, list(range(30)), [example]))
-    result = raylm.compare(base, tuned, ["nll"])
+    result = raylm.compare(base, tuned, ["loss"])
     assert [(one.rows, one.verdict) for one in result.results] == [(num_rows, "better")]
     assert [(one.rows, one.verdict) for one in result.near_duplicates.results] == [(10, one) for one in verdicts]
     assert result.check.outcome == "passes"
@@ -107,7 +107,7 @@ def test_the_near_duplicates_of_both_models_count(tmp_path: Path) -> None:
     new = write_results(tmp_path / "new", range(20))
     store_duplicates(old, "tickets", NearDuplicates(20, [0, 1]))
     store_duplicates(new, "tickets", NearDuplicates(20, [1, 2]))
-    (result,) = raylm.compare(old, new, ["nll"]).near_duplicates.results
+    (result,) = raylm.compare(old, new, ["loss"]).near_duplicates.results
     assert (result.rows, result.scores["new"].value) == (17, 11)
 
 
@@ -127,7 +127,7 @@ def test_a_run_is_evaluated_without_the_held_out_rows_that_repeat_its_training_r
     texts = (run / "held-out.jsonl").read_text().splitlines()
     held_out = [next(row for row, prompt in enumerate(prompts) if prompt in text) for text in texts]
     expected = [number for number, row in enumerate(held_out) if row < 40 and row ^ 1 not in held_out]
-    config = {"model": str(run), "metrics": "nll", "sample_completions": 0}
+    config = {"model": str(run), "metrics": "loss", "sample_completions": 0}
     config["output"] = str(tmp_path / "evals")
 
     result = raylm.evaluate(config)
@@ -137,8 +137,8 @@ def test_a_run_is_evaluated_without_the_held_out_rows_that_repeat_its_training_r
     rows = result.rows_dataframe.query("model == 'mine' and id not in @expected")
     (without,) = result.near_duplicates.results
     assert without.scores["mine"].value == pytest.approx(rows["nats"].sum() / rows["tokens"].sum())
-    assert f"\nheld-out without near duplicates  nll     {len(held_out) - len(expected)} " in str(result)
-    assert raylm.compare(*result.folders.values(), ["nll"]).near_duplicates == result.near_duplicates
+    assert f"\nheld-out without near duplicates  loss    {len(held_out) - len(expected)} " in str(result)
+    assert raylm.compare(*result.folders.values(), ["loss"]).near_duplicates == result.near_duplicates
     assert not raylm.evaluate({**config, "find_near_duplicates": False}).near_duplicates.rows
 
     write_rows(file, [chat(prompt, "no") for prompt in prompts])

@@ -149,7 +149,7 @@ def test_each_model_answers_once_with_the_runs_mapping_and_system_prompt(
     config = {"model": run, "against": str(base), "data": data, "output": str(tmp_path / "evals")}
     result = raylm.evaluate(config, ["metrics=[exact_match,chrf]"])
     assert [(one.scores["run"].value, one.verdict) for one in result.results] == [(1, "better"), (100, "better")]
-    finished, loss = raylm.evaluate(config, ["metrics=[finished,nll]"]).results
+    finished, loss = raylm.evaluate(config, ["metrics=[finished,loss]"]).results
     assert [score.value for score in finished.scores.values()] == [0, 1]
     assert (finished.task, loss.task) == ("test-answers", "test")
     assert systems == ["Be short."] * 2

@@ -86,7 +86,7 @@ def test_the_page_and_the_report_lead_with_the_verdicts(tmp_path: Path, output: 
     run = write_run(tmp_path / "runs/run", [1])
     (tmp_path / output).mkdir(parents=True)
     (tmp_path / output / "report.json").touch()
-    results = [make_result("chats", "nll", 2, 1, "better"), make_result("chats", "perplexity", 7.4, 2.7, "better")]
+    results = [make_result("chats", "loss", 2, 1, "better"), make_result("chats", "perplexity", 7.4, 2.7, "better")]
     results += [make_result(f"quiz{number}", "accuracy", 0.5, 0.5, "within noise") for number in range(6)]
     results.append(make_result("last", "accuracy", 0.9, 0.1, "worse"))
     add_evaluation_to_run(

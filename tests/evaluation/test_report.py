@@ -59,14 +59,14 @@ def test_rows_that_one_model_could_not_score_are_left_out_and_counted() -> None:
 
 def test_metrics_are_those_that_are_asked_for_if_a_task_has_them() -> None:
     models = {"new": {"a": _choices(3), "b": _losses(1, 2)}}
-    assert [one.metric for one in summarize_results(models)] == ["accuracy", "nll", "perplexity"]
-    assert [one.metric for one in summarize_results(models, ["nll"])] == ["nll", "nll"]
-    assert [one.metric for one in summarize_results(models, ["accuracy"])] == ["accuracy", "nll", "perplexity"]
+    assert [one.metric for one in summarize_results(models)] == ["accuracy", "loss", "perplexity"]
+    assert [one.metric for one in summarize_results(models, ["loss"])] == ["loss", "loss"]
+    assert [one.metric for one in summarize_results(models, ["accuracy"])] == ["accuracy", "loss", "perplexity"]
 
 
 def test_losses_of_different_tokenizers_are_compared_per_byte() -> None:
     (result,) = summarize_results({"old": {"a": _losses(4, 2)}, "new": {"a": _losses(4, 4)}})
-    assert (result.metric, result.verdict) == ("nll_per_byte", "within noise")
+    assert (result.metric, result.verdict) == ("loss_per_byte", "within noise")
 
 
 def test_text_that_a_chat_template_adds_does_not_lower_the_loss_per_byte() -> None:

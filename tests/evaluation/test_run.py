@@ -110,8 +110,8 @@ def test_the_loss_of_a_dataset_is_that_of_training(tiny_model_dir: Path, tmp_pat
         {"model": str(tiny_model_dir), "data": str(data), "num_replicas": 2},
         {"output": str(tmp_path / "evals"), "precision": "fp32"},
     )
-    nll, perplexity = (one.scores["tiny-llama"].value for one in result.results)
-    assert nll == pytest.approx(trained["eval/loss"], rel=1e-6)
+    loss, perplexity = (one.scores["tiny-llama"].value for one in result.results)
+    assert loss == pytest.approx(trained["eval/loss"], rel=1e-6)
     assert perplexity == pytest.approx(trained["eval/perplexity"], rel=1e-6)
 
 
@@ -125,7 +125,7 @@ def test_the_system_text_belongs_to_the_rows_without_one(tiny_model_dir: Path, t
     losses = []
     for system in ("be short", None):
         result = raylm.evaluate(config, {"system": system, "output": str(tmp_path / str(system))})
-        losses.append([one.scores["tiny-llama"].value for one in result.results if one.metric == "nll"])
+        losses.append([one.scores["tiny-llama"].value for one in result.results if one.metric == "loss"])
     assert losses[0][0] == pytest.approx(losses[0][1], rel=1e-6)
     assert losses[1][0] != pytest.approx(losses[0][0], rel=1e-3)
 

@@ -14,7 +14,7 @@ from raylm.evaluation.statistics import (
 )
 
 ACCURACY = METRICS["accuracy"]
-NLL = METRICS["nll"]
+LOSS = METRICS["loss"]
 PERPLEXITY = METRICS["perplexity"]
 
 
@@ -56,7 +56,7 @@ def test_intervals_of_losses_are_those_of_a_paired_test() -> None:
     before = rng.normal(3, 1, 400)
     after = rng.normal(2.95, 1, 400)
     old, new = ([{"nats": value, "tokens": 1} for value in side] for side in (before, after))
-    found = compare_paired(NLL, old, new)
+    found = compare_paired(LOSS, old, new)
     assert (found.low, found.high, found.p_value) == pytest.approx(
         (-0.232861, 0.045628, 0.187016), abs=1e-3
     )  # ttest_rel
@@ -77,8 +77,8 @@ def test_ten_rewards_get_a_t_interval() -> None:
 
 def test_a_loss_counts_each_token_once() -> None:
     lines = [{"nats": 2.0, "tokens": 1}, {"nats": 1.0, "tokens": 2}]
-    assert estimate_metric(NLL, lines).value == 1.0
-    assert estimate_metric(METRICS["nll_per_completion"], lines).value == 1.5
+    assert estimate_metric(LOSS, lines).value == 1.0
+    assert estimate_metric(METRICS["loss_per_completion"], lines).value == 1.5
 
 
 def test_an_interval_of_an_accuracy_is_wilsons() -> None:
@@ -88,7 +88,7 @@ def test_an_interval_of_an_accuracy_is_wilsons() -> None:
 
 def test_equal_results_are_no_difference() -> None:
     lines = [{"nats": 2.0, "tokens": 1, "correct": True}] * 20
-    for metric in (ACCURACY, NLL):
+    for metric in (ACCURACY, LOSS):
         found = compare_paired(metric, lines, lines)
         assert (found.value, found.p_value) == (0.0, 1.0)
 
@@ -97,7 +97,7 @@ def test_equal_results_are_no_difference() -> None:
 def test_the_t_test_needs_ten_rows(changes: list[float], expected: float) -> None:
     old = [{"nats": 2.0, "tokens": 1} for _ in changes]
     new = [{"nats": 2.0 + change, "tokens": 1} for change in changes]
-    assert compare_paired(NLL, old, new).p_value == expected
+    assert compare_paired(LOSS, old, new).p_value == expected
 
 
 def test_p_values_are_corrected_for_their_number() -> None:
@@ -114,7 +114,7 @@ def test_chance_is_the_best_answer_without_reading_the_question() -> None:
 
 def test_intervals_stay_within_a_metrics_range() -> None:
     lines = [{"nats": value, "tokens": 1, "chrf": 100 - value, "reward": value} for value in (0, 0, 3)]
-    assert (estimate_metric(NLL, lines).low, estimate_metric(PERPLEXITY, lines).low) == (0, 1)
+    assert (estimate_metric(LOSS, lines).low, estimate_metric(PERPLEXITY, lines).low) == (0, 1)
     assert estimate_metric(METRICS["chrf"], lines).high == 100
     assert compare_paired(METRICS["chrf"], [{"chrf": 0}] * 3, lines).high == 100
     assert estimate_metric(METRICS["reward"], lines).low < 0

@@ -80,7 +80,7 @@ def test_a_model_is_better_only_if_no_task_is_worse_or_incomplete(
 def test_losses_per_token_of_different_tokenizers_have_no_verdict(tmp_path: Path) -> None:
     old, new = ({"t": rows("nats", [4.0] * 10, tokens=tokens, bytes=8)} for tokens in (2, 4))
     folders = write(tmp_path, old, new)
-    assert raylm.compare(*folders, metrics="nll").results[0].verdict == "cannot tell"
+    assert raylm.compare(*folders, metrics="loss").results[0].verdict == "cannot tell"
     assert raylm.compare(*folders).check.outcome == "passes"
 
 

@@ -144,7 +144,7 @@ def test_every_epoch_can_be_kept_and_exported_next_to_the_final_model(
     torch.testing.assert_close(read_weights(output), read_weights(tmp_path / "short/export"))
     assert read_record(output).step == 4
     compared = raylm.evaluate(
-        run.path, against=output, data=tmp_path / "chats.jsonl", metrics="nll", sample_completions=0
+        run.path, against=output, data=tmp_path / "chats.jsonl", metrics="loss", sample_completions=0
     )
     earlier, last = compared.results[0].scores.values()
     assert last.value < earlier.value

@@ -40,6 +40,6 @@ def test_generating_and_evaluating_draw_bars_in_a_terminal(
     terminal = Terminal()
     monkeypatch.setattr("sys.stderr", terminal)
     raylm.generate(tiny_model_dir, data=data, max_tokens=2, output=tmp_path / "answers.jsonl")
-    raylm.evaluate(tiny_model_dir, data=data, metrics="nll", sample_completions=0, output=tmp_path / "evals")
+    raylm.evaluate(tiny_model_dir, data=data, metrics="loss", sample_completions=0, output=tmp_path / "evals")
     for action in ("generating", "scoring"):
         assert any(line.startswith(f"{action} 3/3 rows {'━' * 20} ") for line in terminal.read_screen())

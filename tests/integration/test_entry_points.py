@@ -257,7 +257,7 @@ def check_evaluate(case: Case, folder: Path) -> None:
     """The near duplicates are the rows of the run's steps, and in online training all prompts."""
     case.finished()
     data = case.data if case.configuration.rows == "images" else case.folder / "answers.jsonl"
-    result = raylm.evaluate(case.run, data=data, metrics="nll", output=folder, sample_completions=0)
+    result = raylm.evaluate(case.run, data=data, metrics="loss", output=folder, sample_completions=0)
     duplicates = result.near_duplicates.rows[data.stem][case.run.name]
     trained = list(range(12))
     if case.configuration.rows != "prompts":

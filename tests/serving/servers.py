@@ -215,7 +215,7 @@ def score_server_and_run(url: str, run: Path, folder: Path, **settings: Any) -> 
         {"prompt": "hello", "response": "hello world"},
     ]
     result = raylm.evaluate(
-        url, against=run, data=rows, metrics="nll", sample_completions=0, output=folder / "evals", **settings
+        url, against=run, data=rows, metrics="loss", sample_completions=0, output=folder / "evals", **settings
     )
     trained, served = (score.value for score in result.results[0].scores.values())
     return served, trained

@@ -31,7 +31,7 @@ def test_the_server_has_the_loss_of_training(vllm: VllmPrograms, served_model_di
     settings = [f"model={served_model_dir}", f"adapter={run.adapter_dir}", "engine.quantization=bitsandbytes"]
     with replica_process(vllm, [*settings, "kv_cache_gib=0.1"], tmp_path) as server:
         result = raylm.evaluate(
-            f"{server.url}#run", data=data, output=tmp_path / "scores", metrics="nll", tokenizer=run.adapter_dir
+            f"{server.url}#run", data=data, output=tmp_path / "scores", metrics="loss", tokenizer=run.adapter_dir
         )
     (score,) = result.results[0].scores.values()
     assert score.value == pytest.approx(run.metrics["eval/loss"], rel=0.005)

@@ -102,11 +102,11 @@ def test_an_evaluation_has_the_loss_of_training(vision_model_dir: Path, tmp_path
     rows = PictureRows(vision_model_dir, tmp_path)
     config = {"model": str(vision_model_dir), "data": str(tmp_path / "questions-0.jsonl")}
     result = raylm.evaluate(config, {"output": str(tmp_path / "evaluation"), "precision": "fp32"})
-    nll, _ = (one.scores["model"].value for one in result.results)
+    evaluated, _ = (one.scores["model"].value for one in result.results)
     batch = rows.batch(range(len(rows.ids)))
     with torch.no_grad():
         loss = LossModule(load_model(ModelConfig(path=str(vision_model_dir)), CPU)).eval()(batch)[0]
-    assert nll == pytest.approx(float(loss) / batch.loss_tokens, rel=1e-5)
+    assert evaluated == pytest.approx(float(loss) / batch.loss_tokens, rel=1e-5)
 
 
 @pytest.mark.parametrize(

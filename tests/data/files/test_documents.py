@@ -152,7 +152,7 @@ def test_a_document_has_the_same_rows_whatever_is_beside_it(source: TokenizerSou
         (tmp_path / f"{number}.md").write_text(DIALOGUE)
     alone = values_of(read(str(tmp_path / "0.md")))
     assert values_of(read(str(tmp_path))) == alone * 70
-    (job,) = read_dataset_jobs(EvaluateConfig(model=source.folder, data=str(tmp_path / "1*.md"), metrics="nll"))
+    (job,) = read_dataset_jobs(EvaluateConfig(model=source.folder, data=str(tmp_path / "1*.md"), metrics="loss"))
     assert values_of([row.raw for row in job.source_rows]) == alone * 11
 
 
@@ -178,7 +178,7 @@ def test_trained_pages_are_recognized_in_the_other_container(
     settings = {"model": str(tiny_model_dir), "data.train": trained, "data.eval": evaluated, "num_epochs": 1}
     train(settings, [f"output={tmp_path / 'run'}", "use_gpu=false", "global_batch_size=1", *SHORT_SEQUENCES])
     assert "5 of 5 blocks of text of data.eval" in caplog.text
-    (job,) = read_dataset_jobs(EvaluateConfig(model=str(tiny_model_dir), data=evaluated, metrics="nll"))
+    (job,) = read_dataset_jobs(EvaluateConfig(model=str(tiny_model_dir), data=evaluated, metrics="loss"))
     tasks = {"copies": convert_rows(job.source_rows, job.files, {})}
     found = search_training_rows(resolve_model(str(tmp_path / "run")).ancestors[0], tasks, None)["copies"]
     assert len(found.exact_ids) == found.num_rows == (3 if trains_on_files else 5)

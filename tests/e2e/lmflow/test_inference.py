@@ -51,8 +51,8 @@ def test_the_benchmark_has_all_tasks_and_the_nll_of_the_answers(shell: Shell, co
         logits = model(torch.tensor([prompt + answer])).logits[0, len(prompt) - 1 : -1]
         total += torch.nn.functional.cross_entropy(logits, torch.tensor(answer), reduction="sum").item()
     scores = {(result["task"], result["metric"]): result["scores"]["gpt2-xl"] for result in results}
-    nll = scores["lmflow_chat_en_dialog_multiturn_single_nll_text2text", "nll_per_completion"]
-    assert nll["value"] == pytest.approx(total / len(DIALOGS), rel=1e-4)
+    loss = scores["lmflow_chat_en_dialog_multiturn_single_nll_text2text", "loss_per_completion"]
+    assert loss["value"] == pytest.approx(total / len(DIALOGS), rel=1e-4)
 
 
 @covers("LLaMA inference on CPU with llama.cpp")

@@ -226,7 +226,7 @@ def test_an_evaluation_shows_verdicts_and_completions(client: TestClient, folder
         (path / "tickets.jsonl").write_text("".join(json.dumps({"id": row, **line}) + "\n" for row in range(30)))
     result = compare_folders(list(folders.values()))
     report = Path(result.report).parent.relative_to(folder).as_posix()
-    assert "tickets nll 1 better" in show(client, "runs").rows()[report][0]
+    assert "tickets loss 1 better" in show(client, "runs").rows()[report][0]
     page = show(client, "evaluation", name=report)
     assert page.tables[0][1][0].startswith("better (p")
     assert f"{NASTY} expectedyes basebase says tunedtuned says change: summed loss -1 nats" in " ".join(
@@ -237,9 +237,9 @@ def test_an_evaluation_shows_verdicts_and_completions(client: TestClient, folder
     store_duplicates(folders["tuned"], "tickets", NearDuplicates(30, [0, 1], [example]))
     result = compare_folders(list(folders.values()))
     report = Path(result.report).parent.relative_to(folder).as_posix()
-    assert "tickets without near duplicates nll 1 better" in show(client, "runs").rows()[report][0]
+    assert "tickets without near duplicates loss 1 better" in show(client, "runs").rows()[report][0]
     page = show(client, "evaluation", name=report)
-    assert page.tables[0][3][1:4] == ["tickets without near duplicates", "nll", "28"]
+    assert page.tables[0][3][1:4] == ["tickets without near duplicates", "loss", "28"]
     assert "tickets: 2 of 30 rows nearly repeat a training row of tuned" in page.text
     assert f"evaluation row{NASTY} training rowmy order training row: a.csv: line 9" in " ".join(page.text.split())
 
