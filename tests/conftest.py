@@ -48,6 +48,7 @@ os.environ |= {"AWS_ACCESS_KEY_ID": "raylm-test", "AWS_SECRET_ACCESS_KEY": "rayl
 os.environ |= {"AWS_DEFAULT_REGION": "us-east-1", "AWS_EC2_METADATA_DISABLED": "true"}
 os.environ.setdefault("OMP_WAIT_POLICY", "passive")  # for engines, which raylm gives a thread for each core
 os.environ |= {"RAY_metrics_report_interval_ms": "4000"}  # a test waits for exported metrics; the default is 10 s
+os.environ["TERM"] = "xterm"  # a dumb terminal gets no progress bars
 os.environ.setdefault("TRANSFORMERS_VERBOSITY", "error")
 os.environ.setdefault("HF_HUB_DISABLE_PROGRESS_BARS", "1")
 _LD_PRELOAD = os.environ.get("LD_PRELOAD", "")

@@ -5,6 +5,7 @@ Workers may be on other machines, so the progress of a run is read from its dire
 
 import logging
 import math
+import os
 import sys
 import threading
 import time
@@ -80,7 +81,7 @@ def show_progress(
     draw = None
     if is_notebook():
         draw = draw_in_notebook()
-    elif stream.isatty():
+    elif stream.isatty() and os.environ.get("TERM") not in ("dumb", "unknown"):  # rich can't redraw those
         draw = _draw_on(stream)
     log = _log_at_intervals()
     stop = threading.Event()
@@ -311,7 +312,7 @@ def _draw_on(terminal: TextIO) -> Callable[[Sequence[ProgressLine], bool], None]
     from rich.console import Console, Group
     from rich.live import Live
 
-    live = Live(console=Console(file=terminal), auto_refresh=False)
+    live = Live(console=Console(file=terminal), auto_refresh=False, redirect_stdout=sys.stdout.isatty())
     live.start()
 
     def show(lines: Sequence[ProgressLine], is_last: bool) -> None:

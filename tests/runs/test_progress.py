@@ -206,6 +206,21 @@ def test_what_is_logged_stands_above_the_bar(tmp_path: Path, monkeypatch: pytest
     check_log_stands_above(watch_run(tmp_path, terminal), terminal, "starting", monkeypatch)
 
 
+def test_a_dumb_terminal_gets_log_lines(caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("TERM", "dumb")
+    caplog.set_level(logging.INFO, "raylm")
+    terminal = Terminal()
+    with show_progress(lambda: ProgressLines("rows", [ProgressLine("1/2 rows", done_ratio=0.5)]), terminal):
+        pass
+    assert (caplog.messages, terminal.getvalue()) == (["1/2 rows"], "")
+
+
+def test_a_bar_leaves_redirected_output_alone(capsys: pytest.CaptureFixture[str]) -> None:
+    with show_progress(lambda: ProgressLines("rows", [ProgressLine("1/2 rows", done_ratio=0.5)]), Terminal()):
+        print("a result")
+    assert capsys.readouterr().out == "a result\n"
+
+
 def test_a_resumed_run_writes_each_step_once(tmp_path: Path) -> None:
     writer = MetricsWriter(tmp_path, start_step=0)
     for step in (1, 2, 3):
