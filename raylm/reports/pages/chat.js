@@ -19,10 +19,6 @@ class ChatPanel extends HTMLElement {
     else this.#listModels()
   }
 
-  disconnectedCallback() {
-    this.#running?.abort()
-  }
-
   #control(name) {
     return this.querySelector(`[name=${name}]`)
   }

@@ -97,10 +97,11 @@ def test_two_models_stream_side_by_side_and_stop_in_a_browser(tmp_path: Path) ->
         wait_until(lambda: worker.cpu_percent(0.5) == 0, "Stop ends both replies")
         start_endless_replies(page)
         page.get_by_role("link", name="Runs").click()
-        wait_until(lambda: worker.cpu_percent(0.5) == 0, "leaving the view ends both replies")
+        page.get_by_role("heading", name="Runs").first.wait_for()
 
         page.go_back()
-        page.get_by_text("Stopped.").nth(1).wait_for()
+        page.locator(".chat-response[aria-busy=true]").nth(1).wait_for()
+        assert page.get_by_text("Stopped.").count() == 0
         assert page.locator(".chat-prompt").all_inner_texts() == ["wait", "wait"]
         page.get_by_role("button", name="New chat").click()
         send(page, "hi")
