@@ -140,6 +140,7 @@ class NewRunForm extends HTMLElement {
     const preview = this.#part("preview")
     const plan = this.#part("plan")
     const json = this.#buildRequest()
+    const settings = this.#readPlannedSettings()  // now, because the Hub ID can change while the preview loads
     if (!preview.querySelector(".yaml")) this.#showNote("preview", "Checking all rows…")
     if (json.model) await showFragment(preview, "views/new/preview", {json, signal})
     else this.#showNote("preview", "Type the model's Hub ID, then press Enter.")
@@ -152,7 +153,7 @@ class NewRunForm extends HTMLElement {
       return this.#showNote("plan", json.model ? "Fix the error in the preview first." : "Choose a model first.")
     }
     if (this.#plannedSettings) return
-    this.#plannedSettings = this.#readPlannedSettings()
+    this.#plannedSettings = settings
     this.#showNote("plan", "Estimating steps, time and memory. This can take a minute, but you don't have to wait.")
     const memory = this.fields.gpu_memory_gib.value
     const path = memory ? `views/new/plan?gpu_memory_gib=${memory}` : "views/new/plan"
