@@ -4,7 +4,6 @@ import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, fields
-from itertools import takewhile
 from pathlib import Path, PurePath
 from typing import Any
 
@@ -16,7 +15,7 @@ from raylm.errors import ConfigError, ModelError, RunDirError, join_names
 from raylm.models.files.export_record import read_record
 from raylm.models.files.folder import derive_model_name
 from raylm.reports.curves import read_series
-from raylm.reports.overview import LAST_PHASES, find_last_step, find_state, select_latest
+from raylm.reports.overview import cut_series, find_final_model, find_last_step, find_state, select_latest
 from raylm.runs.attempts import read_attempts
 from raylm.runs.metrics import EVENTS_FILE, METRICS_FILE, read_events, read_start_time
 from raylm.runs.run_dir import CONFIG_FILE, FAILURE_FILE
@@ -236,9 +235,9 @@ def summarize_run(run: AnyPath, folder: AnyPath) -> RunSummary:
         series = read_series(local.path)
         events = read_events(local.path)
         state = _describe_state(local.path, events)
-    final_model = _find_final_model(events)
+    final_model = find_final_model(events)
     record = read_record(run / "export") if final_model else None
-    metrics = select_latest(series, last_step=record.step if record else None)
+    metrics = select_latest(cut_series(series, record.step if record else None))
     config = _read_settings(run)
     try:
         names = [_name_dataset(source["path"]) for source in config["data"]["train"]]
@@ -270,12 +269,6 @@ def summarize_run(run: AnyPath, folder: AnyPath) -> RunSummary:
         result=result,
         exported=_find_export(run, final_model),
     )
-
-
-def _find_final_model(events: Sequence[Mapping[str, Any]]) -> str:
-    """Returns the model that the last attempt exported, or "". Messages from later commands may follow that event."""
-    ending = takewhile(lambda event: event["phase"] in LAST_PHASES, reversed(events))
-    return next((str(event["model"]) for event in ending if event.get("model")), "")
 
 
 def _name_dataset(path: str) -> str:

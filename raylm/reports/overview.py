@@ -2,6 +2,7 @@
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from itertools import takewhile
 from pathlib import Path
 from typing import Any
 
@@ -54,21 +55,22 @@ class RunOverview:
     num_steps: int | None
 
 
-def read_overview(run_dir: Path, series: Mapping[str, Series]) -> RunOverview:
-    """Returns a run's state and the key numbers from its metrics."""
+def read_overview(run: RunDir, series: Mapping[str, Series]) -> RunOverview:
+    """Returns a run's state and key numbers. Once the run has ended, they describe the model that it exported."""
+    run_dir = run.path
     events = read_events(run_dir)
     if not events or is_locked(run_dir / MARKER):  # otherwise, a start that was refused has left these events
-        events += read_events(RunDir(run_dir).start)
+        events += read_events(run.start)
     state = find_state(run_dir, events)
     step = find_last_step(series)
     num_steps = next((event["num_steps"] for event in reversed(events) if "num_steps" in event), None)
-    metrics = _label_metrics(series)
+    record = read_record(run.store / run.export.name)
+    exported_step = record.step if record else None
+    metrics = _label_metrics(cut_series(series, exported_step if find_final_model(events) else None))
     if state.name == "running" and num_steps is not None and step < num_steps and "train/step_s" in series:
         step_s = float(np.median(series["train/step_s"].values[-20:]))
         metrics["time left"] = format_duration((num_steps - step) * step_s)
-    run = RunDir(run_dir)
-    record = read_record(run.export)
-    return RunOverview(state, metrics, read_run_evaluation(run), record.step if record else None, step, num_steps)
+    return RunOverview(state, metrics, read_run_evaluation(run), exported_step, step, num_steps)
 
 
 def find_state(run_dir: Path, events: Sequence[Mapping[str, Any]]) -> RunState:
@@ -87,17 +89,29 @@ def find_state(run_dir: Path, events: Sequence[Mapping[str, Any]]) -> RunState:
     return RunState("unfinished" if is_working_copy(run_dir) else "interrupted", phase)
 
 
-def select_latest(series: Mapping[str, Series], *, last_step: int | None = None) -> dict[str, float]:
+def find_final_model(events: Sequence[Mapping[str, Any]]) -> str:
+    """Returns the model that the last attempt exported, or "". Messages from later commands may follow that event."""
+    ending = takewhile(lambda event: event["phase"] in LAST_PHASES, reversed(events))
+    return next((str(event["model"]) for event in ending if event.get("model")), "")
+
+
+def cut_series(series: Mapping[str, Series], exported_step: int | None) -> dict[str, Series]:
+    """Returns the metrics up to the exported step, or all of them if that step is unknown."""
+    return {
+        name: Series(metric.steps[is_kept], metric.values[is_kept])
+        for name, metric in series.items()
+        if (is_kept := metric.steps <= (exported_step or np.inf)).any()
+    }
+
+
+def select_latest(series: Mapping[str, Series]) -> dict[str, float]:
     """Returns each metric's newest value, with noisy metrics averaged as in the closing summary.
 
     Step 0 is left out, since its values describe the base model.
-
-    Args:
-        last_step: The exported step. Later values are left out too.
     """
     latest = {}
     for name, metric in series.items():
-        values = metric.values[(metric.steps > 0) & (metric.steps <= (last_step or np.inf))]
+        values = metric.values[metric.steps > 0]
         count = max(1, count_averaged_steps(len(values))) if name in _NOISY_METRICS else 1
         if len(values):
             latest[name] = float(values[-count:].mean())

@@ -88,7 +88,7 @@ def write_run_report(run_dir: Path, *, uri: str | None = None) -> Path:
     body = render(
         "reports/report.html.jinja",
         name=name,
-        overview=read_overview(run_dir, series),
+        overview=read_overview(RunDir(run_dir, uri=uri), series),
         summary=summary,
         panels=to_json(build_panels({name: series})).decode(),
         details=details,

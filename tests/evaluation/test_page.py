@@ -3,6 +3,7 @@
 import shlex
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 from urllib.parse import unquote
 
 import pytest
@@ -15,7 +16,9 @@ from raylm.evaluation.page import add_evaluation_to_run
 from raylm.evaluation.report import TaskResult
 from raylm.evaluation.statistics import Estimate
 from raylm.evaluation.verdicts import Verdict
+from raylm.models.files.export_record import RECORD_FILE, ExportRecord
 from raylm.models.resolved import Ancestor, ResolvedModel
+from raylm.reports.run_report import write_run_report
 from raylm.runs.metrics import read_start_time
 from raylm.runs.run_dir import RunDir
 from raylm.ui.app import create_app
@@ -103,6 +106,15 @@ def test_the_page_and_the_report_lead_with_the_verdicts(tmp_path: Path, output: 
         ) in words
         assert "Step 1 compared with the base model. 2 more not shown." in words
     assert [link["href"] for link in page.find("a")] == links
+
+
+def test_a_bucket_runs_report_marks_an_outdated_verdict(tmp_path: Path, bucket: Any) -> None:
+    working_copy = write_run(tmp_path / "run", [1, 1])
+    add_answers_to_run(EvaluateConfig(model="run"), describe_export(working_copy), ANSWERS)
+    ExportRecord(step=2).write(tmp_path)
+    bucket.upload_file(str(tmp_path / RECORD_FILE), f"run/export/{RECORD_FILE}")
+    report = write_run_report(working_copy, uri="s3://data/run")
+    assert "exported at step 2 hasn't been evaluated" in Page(report.read_text()).text
 
 
 def test_a_run_gets_only_its_own_before_and_after(tmp_path: Path) -> None:

@@ -84,7 +84,7 @@ def create_router(config: UiConfig, commands: CommandManager) -> APIRouter:
             job = None
         has_files = job is None or (job.run.path / MARKER).is_file()
         path = catalog.locate("run", name) if has_files else locate(catalog.folder, name)
-        overview = read_overview(path, catalog.read_series(name) if has_files else {})
+        overview = read_overview(RunDir(path), catalog.read_series(name) if has_files else {})
         if job:
             overview = replace(overview, state=_combine_states(job, overview.state))
         return render(

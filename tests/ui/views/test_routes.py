@@ -115,6 +115,19 @@ def test_the_list_does_not_give_an_export_the_untrained_loss(
     assert list_runs(client)["run"][1] == result
 
 
+def test_the_page_leads_with_the_exported_steps_loss(client: TestClient, folder: Path) -> None:
+    run = write_run(folder / "run", [])
+    with closing(MetricsWriter(run, start_step=0)) as metrics:
+        for step, loss in enumerate([3.2, 1.1, 3.6]):
+            metrics.write(step, {"eval/loss": loss})
+    (run / "export").mkdir()
+    ExportRecord(step=1).write(run / "export")
+    EventsWriter(run).write("done", model=str(run / "export"))
+    assert show(client, "run", name="run").rows()["validation loss, steps 0 and 1"] == ["3.2 → 1.1"]
+    EventsWriter(run).write("training")  # resumed
+    assert show(client, "run", name="run").rows()["validation loss, steps 0 and 2"] == ["3.2 → 3.6"]
+
+
 def test_step_0_is_never_the_result_of_a_stopped_run(client: TestClient, folder: Path) -> None:
     run = write_run(folder / "run", [], last_phase="stopped")
     with closing(MetricsWriter(run, start_step=0)) as metrics:
