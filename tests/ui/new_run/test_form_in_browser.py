@@ -92,3 +92,28 @@ def test_the_form_plans_again_only_when_it_matters_and_outlives_its_view(tmp_pat
         with page.expect_request("**/plan") as again:
             page.go_back()
         assert again.value.post_data_json == sent.value.post_data_json
+
+
+def test_a_hub_id_typed_during_a_preview_gets_its_own_plan(tmp_path: Path) -> None:
+    write_rows(tmp_path / "chats.jsonl", make_chats(20))
+    previews: dict[str, Route] = {}
+    valid_preview = '<pre class="yaml"></pre>'
+    with raylm.serve_ui(tmp_path, {"port": free_port()}) as ui, open_page() as page:
+        page.route("**/plotly.min.js", lambda route: route.abort())
+        page.route("**/preview", lambda route: previews.update({route.request.post_data_json["model"]: route}))
+        page.route("**/views/new/plan", lambda route: route.fulfill(content_type="text/html", body="a plan"))
+        page.goto(ui.login_url)
+        page.get_by_role("link", name="New run").click()
+        page.locator("[name=model]").select_option("")
+        page.get_by_label("Upload a CSV").set_input_files(tmp_path / "chats.jsonl")
+        page.get_by_text("Type the model's Hub ID").wait_for()
+
+        hub_id = page.get_by_label("Hub ID")
+        hub_id.fill("org/first")
+        for model in ("org/first", "org/second"):
+            with page.expect_request("**/preview"):
+                hub_id.press("Enter")
+            hub_id.fill("org/second")
+            with page.expect_request("**/plan") as sent:
+                previews[model].fulfill(content_type="text/html", body=valid_preview)
+            assert sent.value.post_data_json["model"] == model
