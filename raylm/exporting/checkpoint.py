@@ -22,7 +22,7 @@ from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.config.trainer import ExportConfig
 from raylm.data.templates.resolve import AUTO, find_end_tokens, load_chat_template
-from raylm.errors import CheckpointError, ModelError
+from raylm.errors import CheckpointError, ModelError, RaylmError
 from raylm.exporting.read_back import (
     TrainedModel,
     export_and_read_back,
@@ -33,7 +33,7 @@ from raylm.exporting.read_back import (
 from raylm.exporting.save import check_output_folder, export_adapter, resolve_export_dtype
 from raylm.exporting.shards import iterate_merged_tensors, iterate_unique_tensors
 from raylm.exporting.weight_change import sample_tensors
-from raylm.models.files.export_record import DatasetLayout, ExportRecord, read_record
+from raylm.models.files.export_record import DatasetLayout, ExportRecord
 from raylm.models.files.folder import resolve_model_folder, write_model_folder
 from raylm.models.load import load_for_sharding, read_stored_dtype
 from raylm.models.prepare import prepare_model
@@ -43,6 +43,7 @@ from raylm.models.tokenizer import load_tokenizer
 from raylm.models.vision import write_image_options
 from raylm.objectives.module import LossModule
 from raylm.reports.model_card import write_model_card
+from raylm.reports.run_report import update_run_report
 from raylm.runs.attempts import find_first_comparable_step, pin_defaults
 from raylm.runs.checkpoints.averages import WEIGHT_KINDS, read_trained_weight
 from raylm.runs.checkpoints.layout import (
@@ -59,6 +60,7 @@ from raylm.runs.checkpoints.state import State, check_weight_shapes
 from raylm.runs.fingerprint import fingerprint_export_inputs
 from raylm.runs.metrics import EXPORT_PERCENT, EventsWriter, read_metrics, read_start_time
 from raylm.runs.progress import watch_export
+from raylm.runs.resolve import find_exported_step
 from raylm.runs.run_dir import CONFIG_FILE, RunDir, check_run_format, dump_stored_settings
 from raylm.runs.storage import store_model
 from raylm.runs.untrusted import replace_model_trust
@@ -148,7 +150,7 @@ def export_run(
     if output:
         check_output_folder(output)
     if step is None:
-        step = find_step_to_keep(run)
+        step = find_exported_step(run.store)
     config, checkpoint = read_export_source(run, step, trust_remote_code=trust_remote_code)
     if step == "best":
         _warn_about_unsaved_best(config, run, read_meta(checkpoint))
@@ -156,15 +158,13 @@ def export_run(
         export = load_config(ExportConfig, {**dict(config.export), "dtype": dtype})
         config = config.model_copy(update={"export": export})
     with watch_export(run.path), log_to_events(run.path, rank=0, is_driver=True):
-        return export_checkpoint(config, run, checkpoint, output)
-
-
-def find_step_to_keep(run: RunDir) -> int | None:
-    """Returns the exported step, or None if the run has no export or has trained further since."""
-    record = read_record(run.store / run.export.name) or read_record(run.store / run.adapter.name)
-    if record is None or record.is_outdated(find_newest_step(run.checkpoints)):
-        return None
-    return record.step
+        result = export_checkpoint(config, run, checkpoint, output)
+    if not output:
+        try:
+            update_run_report(run.uri or str(run.path))
+        except (RaylmError, OSError) as error:
+            logger.warning("The model was exported, but the run's report couldn't be updated: %s", error)
+    return result
 
 
 def read_export_source(run: RunDir, step: int | str | None, *, trust_remote_code: bool) -> tuple[TrainConfig, AnyPath]:

@@ -4,6 +4,7 @@ import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, fields
+from itertools import takewhile
 from pathlib import Path, PurePath
 from typing import Any
 
@@ -15,7 +16,7 @@ from raylm.errors import ConfigError, ModelError, RunDirError, join_names
 from raylm.models.files.export_record import read_record
 from raylm.models.files.folder import derive_model_name
 from raylm.reports.curves import read_series
-from raylm.reports.overview import cut_series, find_final_model, find_last_step, find_state, select_latest
+from raylm.reports.overview import LAST_PHASES, RunState, cut_at_export, find_last_step, find_state, select_latest
 from raylm.runs.attempts import read_attempts
 from raylm.runs.metrics import EVENTS_FILE, METRICS_FILE, read_events, read_start_time
 from raylm.runs.run_dir import CONFIG_FILE, FAILURE_FILE
@@ -234,10 +235,8 @@ def summarize_run(run: AnyPath, folder: AnyPath) -> RunSummary:
     with open_existing_run(to_location(run), [METRICS_FILE, EVENTS_FILE, FAILURE_FILE]) as local:
         series = read_series(local.path)
         events = read_events(local.path)
-        state = _describe_state(local.path, events)
-    final_model = find_final_model(events)
-    record = read_record(run / "export") if final_model else None
-    metrics = select_latest(cut_series(series, record.step if record else None))
+        state = find_state(local.path, events)
+    metrics = select_latest(cut_at_export(series, run, state))
     config = _read_settings(run)
     try:
         names = [_name_dataset(source["path"]) for source in config["data"]["train"]]
@@ -255,7 +254,7 @@ def summarize_run(run: AnyPath, folder: AnyPath) -> RunSummary:
         run=str(run).removeprefix(f"{str(folder).rstrip('/')}/") if run != folder else run.name,
         run_dir=hide_secrets(to_location(run)),
         date=time.strftime("%Y-%m-%d %H:%M", time.localtime(events[0]["time"])) if events else "",
-        state=state,
+        state=_describe_state(state),
         method=method,
         objective=objective,
         data=f"{names[0]} +{len(names) - 1}" if len(names) > 1 else "".join(names),
@@ -267,8 +266,14 @@ def summarize_run(run: AnyPath, folder: AnyPath) -> RunSummary:
         reward=metrics.get("eval/reward", metrics.get("train/reward")),
         tokens_per_second=metrics.get("train/tokens_per_second"),
         result=result,
-        exported=_find_export(run, final_model),
+        exported=_find_export(run, _find_final_model(events)),
     )
+
+
+def _find_final_model(events: Sequence[Mapping[str, Any]]) -> str:
+    """Returns the model that the last attempt exported, or "". Messages from later commands may follow that event."""
+    ending = takewhile(lambda event: event["phase"] in LAST_PHASES, reversed(events))
+    return next((str(event["model"]) for event in ending if event.get("model")), "")
 
 
 def _name_dataset(path: str) -> str:
@@ -282,8 +287,7 @@ def _find_export(run: AnyPath, final_model: str) -> str | None:
     return final_model if "://" in final_model else None
 
 
-def _describe_state(run: Path, events: Sequence[Mapping[str, Any]]) -> str:
-    state = find_state(run, events)
+def _describe_state(state: RunState) -> str:
     return f"{state.name} ({state.phase})" if state.name in ("failed", "interrupted", "unfinished") else state.phase
 
 

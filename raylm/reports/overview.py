@@ -2,7 +2,6 @@
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from itertools import takewhile
 from pathlib import Path
 from typing import Any
 
@@ -13,9 +12,11 @@ from raylm.reports.curves import Series
 from raylm.reports.outcome import count_averaged_steps
 from raylm.reports.run_evaluation import RunEvaluation, read_run_evaluation
 from raylm.runs.metrics import Phase, describe_phase, read_events
+from raylm.runs.resolve import find_exported_step
 from raylm.runs.run_dir import MARKER, RunDir
 from raylm.runs.storage import is_working_copy
 from raylm.storage.locks import is_locked
+from raylm.storage.remote_path import AnyPath
 from raylm.utils.formatting import format_duration
 
 LAST_PHASES = (Phase.DONE, Phase.STOPPED)
@@ -66,7 +67,7 @@ def read_overview(run: RunDir, series: Mapping[str, Series]) -> RunOverview:
     num_steps = next((event["num_steps"] for event in reversed(events) if "num_steps" in event), None)
     record = read_record(run.store / run.export.name)
     exported_step = record.step if record else None
-    metrics = _label_metrics(cut_series(series, exported_step if find_final_model(events) else None))
+    metrics = _label_metrics(cut_at_export(series, run.store, state))
     if state.name == "running" and num_steps is not None and step < num_steps and "train/step_s" in series:
         step_s = float(np.median(series["train/step_s"].values[-20:]))
         metrics["time left"] = format_duration((num_steps - step) * step_s)
@@ -89,14 +90,9 @@ def find_state(run_dir: Path, events: Sequence[Mapping[str, Any]]) -> RunState:
     return RunState("unfinished" if is_working_copy(run_dir) else "interrupted", phase)
 
 
-def find_final_model(events: Sequence[Mapping[str, Any]]) -> str:
-    """Returns the model that the last attempt exported, or "". Messages from later commands may follow that event."""
-    ending = takewhile(lambda event: event["phase"] in LAST_PHASES, reversed(events))
-    return next((str(event["model"]) for event in ending if event.get("model")), "")
-
-
-def cut_series(series: Mapping[str, Series], exported_step: int | None) -> dict[str, Series]:
-    """Returns the metrics up to the exported step, or all of them if that step is unknown."""
+def cut_at_export(series: Mapping[str, Series], run: AnyPath, state: RunState) -> dict[str, Series]:
+    """Returns the metrics up to the exported step, or all of them while the run trains or has no current export."""
+    exported_step = None if state.name == "running" else find_exported_step(run)
     return {
         name: Series(metric.steps[is_kept], metric.values[is_kept])
         for name, metric in series.items()

@@ -163,6 +163,14 @@ def _add_run(model: ResolvedModel, folder: AnyPath, record: ExportRecord | None,
     return replace(model, step=record.step, newer_step=last_step if record.is_outdated(last_step) else None)
 
 
+def find_exported_step(run: AnyPath) -> int | None:
+    """Returns the step of a run's export, or None if it has no export or has saved a newer checkpoint since."""
+    record = read_record(run / "export") or read_record(run / "adapter")
+    if record is None or record.is_outdated(find_newest_step(run / "checkpoints")):
+        return None
+    return record.step
+
+
 def _find_parent(run: AnyPath, attempt: Attempt, setting: str, fingerprint: Callable[[str], str | None]) -> str | None:
     """Returns the model or adapter that a run started from, or the run's links to it if the original has changed."""
     section, name = setting.split(".")

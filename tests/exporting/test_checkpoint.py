@@ -13,10 +13,11 @@ from transformers import AutoModelForCausalLM
 import raylm
 from raylm.cli import main
 from raylm.errors import CheckpointError, ConfigError, ModelError
-from raylm.exporting.checkpoint import find_step_to_keep, prepare_export_tokenizer
+from raylm.exporting.checkpoint import prepare_export_tokenizer
 from raylm.models.files.export_record import ExportRecord, read_record
 from raylm.models.tokenizer import load_tokenizer
 from raylm.runs.checkpoints.layout import META_FILE, format_checkpoint_name
+from raylm.runs.resolve import find_exported_step
 from raylm.runs.run_dir import RunDir
 from tests.data.support import user
 from tests.support.in_process import train
@@ -33,10 +34,10 @@ def test_the_exported_step_is_kept_unless_training_went_on(
     checkpoint = tmp_path / "checkpoints" / format_checkpoint_name(newest_step)
     checkpoint.mkdir(parents=True)
     (checkpoint / META_FILE).write_text('{"files": {}}')
-    assert find_step_to_keep(RunDir(tmp_path)) is None
+    assert find_exported_step(tmp_path) is None
     (tmp_path / folder).mkdir()
     ExportRecord(step=9, last_step=90).write(tmp_path / folder)
-    assert find_step_to_keep(RunDir(tmp_path)) == kept
+    assert find_exported_step(tmp_path) == kept
 
 
 def read_weights(folder: Path) -> dict[str, torch.Tensor]:
@@ -52,6 +53,7 @@ def test_a_run_exports_the_step_and_type_that_its_settings_or_the_caller_choose(
     def check_export(step: int, dtype: torch.dtype) -> None:
         record = read_record(run.export)
         assert (record.run, record.step, record.last_step) == ("run", step, 2)
+        assert f"validation loss, steps 0 and {step}" in (run.path / "report.html").read_text()
         saved = read_checkpoint(run.checkpoints / format_checkpoint_name(step))
         for name, weight in read_weights(run.export).items():
             torch.testing.assert_close(weight, saved[f"model/{name}"].to(dtype), rtol=0, atol=0)

@@ -12,6 +12,7 @@ from raylm.config.ui import UiConfig
 from raylm.data.duplicates.search import DuplicateExample, NearDuplicates
 from raylm.evaluation.run import compare_folders
 from raylm.models.files.export_record import RECORD_FILE, ExportRecord
+from raylm.runs.checkpoints.layout import META_FILE, CheckpointMeta, format_checkpoint_name
 from raylm.runs.metrics import EventsWriter, MetricsWriter
 from raylm.runs.run_dir import MARKER, RunDir
 from raylm.storage.locks import lock_file
@@ -96,8 +97,9 @@ def test_the_list_averages_the_loss_up_to_the_exported_step(client: TestClient, 
     EventsWriter(run).write("done", model=str(run / "export"))
     EventsWriter(run).write_message(info="from a later command")
     assert list_runs(client)["run"] == ["done", "loss 5.5", "6"]
-    EventsWriter(run).write("training")  # resumed, so the export is outdated
-    assert list_runs(client)["run"][1] == "loss 3"
+    EventsWriter(run).write("training")  # resumed
+    with lock_file(run / MARKER):
+        assert list_runs(client)["run"][1] == "loss 3"
 
 
 @pytest.mark.parametrize(("exported_step", "result"), [(2, "loss 8"), (3, "validation loss 1")])
@@ -115,16 +117,20 @@ def test_the_list_does_not_give_an_export_the_untrained_loss(
     assert list_runs(client)["run"][1] == result
 
 
-def test_the_page_leads_with_the_exported_steps_loss(client: TestClient, folder: Path) -> None:
-    run = write_run(folder / "run", [])
+@pytest.mark.parametrize("last_phase", ["done", "stopped", "training"])
+def test_the_page_leads_with_the_exported_steps_loss(client: TestClient, folder: Path, last_phase: str) -> None:
+    """The export comes after the run's last event, as it does for a sweep's best trial or a killed run."""
+    run = write_run(folder / "run", [], last_phase=last_phase)
     with closing(MetricsWriter(run, start_step=0)) as metrics:
         for step, loss in enumerate([3.2, 1.1, 3.6]):
             metrics.write(step, {"eval/loss": loss})
     (run / "export").mkdir()
-    ExportRecord(step=1).write(run / "export")
-    EventsWriter(run).write("done", model=str(run / "export"))
+    ExportRecord(step=1, last_step=1).write(run / "export")
     assert show(client, "run", name="run").rows()["validation loss, steps 0 and 1"] == ["3.2 → 1.1"]
-    EventsWriter(run).write("training")  # resumed
+    assert list_runs(client)["run"][1] == "validation loss 1.1"
+    newer_checkpoint = run / "checkpoints" / format_checkpoint_name(2)
+    newer_checkpoint.mkdir(parents=True)
+    (newer_checkpoint / META_FILE).write_text(json.dumps(asdict(CheckpointMeta(2))))
     assert show(client, "run", name="run").rows()["validation loss, steps 0 and 2"] == ["3.2 → 3.6"]
 
 
