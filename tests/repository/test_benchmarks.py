@@ -92,7 +92,7 @@ def test_the_readme_quotes_the_comparison_with_lmflow() -> None:
     on_ray_train_s = result["LoRA, short rows: raylm on Ray Train"]["CPU seconds"]
     lmflow_s = result["LoRA, short rows: LMFlow"]["CPU seconds"]
     readme = read_prose("README.md")
-    assert f"{mixed:.0%} of the CPU time on rows of mixed lengths, and {short:.0%} on short rows" in readme
+    assert f"{mixed:.0%} of LMFlow's CPU time on rows of mixed lengths, and {short:.0%} on short rows" in readme
     assert f"{on_ray_train_s / lmflow_s:.0%} with Ray Train" in readme
 
 
