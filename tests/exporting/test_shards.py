@@ -1,4 +1,4 @@
-"""Models that are written file by file are identical to those that transformers writes."""
+"""Models that are written file by file match what Transformers writes."""
 
 from pathlib import Path
 from typing import Any
@@ -44,7 +44,7 @@ METHODS: dict[str, dict[str, Any]] = {
 
 @pytest.mark.parametrize("method", METHODS)
 @pytest.mark.parametrize("family", FAMILIES)
-def test_names_and_bits_are_those_of_transformers(
+def test_names_and_values_match_transformers(
     family: str, method: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(shards, "MIN_SHARD_BYTES", 20_000)
@@ -66,7 +66,9 @@ def test_names_and_bits_are_those_of_transformers(
     found = _files(tmp_path / "streamed")
     assert len(list((tmp_path / "streamed").glob("*.safetensors"))) > 3
     assert found.keys() == expected.keys()
-    assert all(torch.equal(found[name], tensor) for name, tensor in expected.items())
+    # raylm merges with one fused addmm, which some processors round differently from PEFT's multiply, scale and add.
+    tolerance = 0 if method == "full" else 1e-6
+    torch.testing.assert_close(found, expected, rtol=tolerance, atol=tolerance)
     loaded = AutoModelForCausalLM.from_pretrained(tmp_path / "streamed")
     ids = torch.arange(20)[None]
     torch.testing.assert_close(loaded(ids).logits, whole(ids).logits)
