@@ -91,7 +91,10 @@ def find_state(run_dir: Path, events: Sequence[Mapping[str, Any]]) -> RunState:
 
 
 def cut_at_export(series: Mapping[str, Series], run: AnyPath, state: RunState) -> dict[str, Series]:
-    """Returns the metrics up to the exported step, or all of them while the run trains or has no current export."""
+    """Returns the metrics up to the exported step, or all of them while the run trains or has no current export.
+
+    A run in a bucket never has the state "running", so after a resume, it's cut there until its next checkpoint.
+    """
     exported_step = None if state.name == "running" else find_exported_step(run)
     return {
         name: Series(metric.steps[is_kept], metric.values[is_kept])
