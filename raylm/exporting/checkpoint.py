@@ -162,7 +162,7 @@ def export_run(
     if not output:
         try:
             update_run_report(run.uri or str(run.path))
-        except (RaylmError, OSError) as error:
+        except (RaylmError, OSError, ValueError) as error:
             logger.warning("The model was exported, but the run's report couldn't be updated: %s", error)
     return result
 

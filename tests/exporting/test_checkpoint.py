@@ -70,6 +70,14 @@ def test_a_run_exports_the_step_and_type_that_its_settings_or_the_caller_choose(
     check_export(1, torch.bfloat16)
 
 
+def test_an_export_succeeds_even_if_the_report_cannot_be_updated(tiny_model_dir: Path, tmp_path: Path) -> None:
+    run = RunDir(tmp_path / "run")
+    train(configure_sft(tiny_model_dir, run.path), ["export.enabled=false"])
+    (run.path / "data.json").write_text("{")
+    raylm.export(run.path)
+    assert read_weights(run.export)
+
+
 def test_the_model_and_the_adapter_get_the_trained_weights_and_template(tiny_model_dir: Path, tmp_path: Path) -> None:
     run = RunDir(tmp_path / "run")
     base = shutil.copytree(tiny_model_dir, tmp_path / "base")
