@@ -163,11 +163,16 @@ def map_texts(value: Any, change: Callable[[str], str]) -> Any:
     return map_values(value, lambda item: change(item) if isinstance(item, str) else item)
 
 
-def list_object_names(value: object) -> list[str]:
-    """Returns the object names in a section, mapping or list, both ObjectNames and plain strings read from files."""
+def list_texts(value: object) -> list[str]:
+    """Returns the strings in a section, mapping or list."""
     values: list[object] = []
     map_values(value, values.append)
-    return [item for item in values if isinstance(item, str) and is_object_name(item)]
+    return [item for item in values if isinstance(item, str)]
+
+
+def list_object_names(value: object) -> list[str]:
+    """Returns the object names in a section, mapping or list, both ObjectNames and plain strings read from files."""
+    return list(filter(is_object_name, list_texts(value)))
 
 
 def detach_objects(value: ValueT) -> ValueT:

@@ -176,7 +176,7 @@ class PromptParser:
         except RowProblem as problem:
             raise name_columns_in(problem, {**own_names, **self.columns}) from None
         if self.file:
-            parsed = self.file.apply_image_folder(parsed)
+            parsed = self.file.resolve_images(parsed)
         return replace(parsed, ignored_columns=tuple(own_names.get(key, key) for key in parsed.ignored_columns))
 
     def build_prompt(self, row: Mapping[str, Any], declared_format: str = "") -> DatasetPrompt:

@@ -18,6 +18,7 @@ from raylm.inference.reading import INHERITED_SETTINGS, read_like_run
 from raylm.models.files.export_record import find_record
 from raylm.runs.run_dir import CONFIG_FILE
 from raylm.runs.storage import open_existing_run
+from raylm.runs.untrusted import check_locations
 from raylm.user_code.imports import is_object_name
 
 logger = logging.getLogger(__name__)
@@ -37,6 +38,8 @@ def add_run_defaults(config: EvaluateConfig, plan: EnginePlan) -> EvaluateConfig
     if plan.model and plan.model.run and (plan.record.is_online or not config.data):  # for its files and rewards
         with open_existing_run(plan.model.run, [CONFIG_FILE]) as run_dir:
             run = run_dir.read_config()
+            if not config.data:
+                check_locations(run_dir.store, run.model, run.data.eval)
     if run and run.objective.is_online:
         config = _add_online_settings(config, run)
     if not config.data:

@@ -24,6 +24,7 @@ from raylm.models.resolved import Ancestor
 from raylm.runs.row_log import Stage, list_row_files, list_stages, read_trained_rows
 from raylm.runs.run_dir import RunDir
 from raylm.runs.storage import open_existing_run
+from raylm.runs.untrusted import check_locations
 
 logger = logging.getLogger(__name__)
 
@@ -96,6 +97,7 @@ def search_training_rows(
 def _search_run(run: RunDir, tasks: Mapping[str, EvaluatedRows], address: str | None) -> dict[str, NearDuplicates]:
     stages = _list_complete_stages(run)
     config = run.find_snapshots(stages[-1].attempt.load_config())
+    check_locations(run.store, config.model, config.data.train)
     model = TokenizerSource(config.model.path, config.model.path, config.model.revision)
     use = Use.PROMPTS if config.objective.is_online else Use.EXAMPLES
     dataset = open_dataset(config.data.train, use, "the run's data.train", config=config.data, model=model)
@@ -106,7 +108,9 @@ def _search_run(run: RunDir, tasks: Mapping[str, EvaluatedRows], address: str | 
         if not config.objective.is_online:
             texts.restrict(_read_trained_keys(run))
         elif config.data.eval_ratio:
-            held_out = open_dataset(run.read_config().data.eval, Use.TASK, "the run's held-out rows").files
+            sources = run.read_config().data.eval
+            check_locations(run.store, sources)
+            held_out = open_dataset(sources, Use.TASK, "the run's held-out rows").files
             texts.exclude(convert_rows(read_source_rows(held_out, None), held_out, config.data.role_map).rows)
         search = DuplicateSearch(texts, [task.rows for task in tasks.values() if task.has_template])
         return {name: search.find(task.rows) for name, task in tasks.items()}

@@ -63,7 +63,7 @@ from raylm.runs.progress import watch_export
 from raylm.runs.resolve import find_exported_step
 from raylm.runs.run_dir import CONFIG_FILE, RunDir, check_run_format, dump_stored_settings
 from raylm.runs.storage import store_model
-from raylm.runs.untrusted import replace_model_trust
+from raylm.runs.untrusted import check_locations, replace_model_trust
 from raylm.runs.worker_log import log_to_events
 from raylm.storage.locks import work_folder
 from raylm.storage.remote_path import AnyPath
@@ -167,14 +167,20 @@ def export_run(
     return result
 
 
-def read_export_source(run: RunDir, step: int | str | None, *, trust_remote_code: bool) -> tuple[TrainConfig, AnyPath]:
+def read_export_source(
+    run: RunDir, step: int | str | None, *, trust_remote_code: bool, named: object = ()
+) -> tuple[TrainConfig, AnyPath]:
     """Returns a run's stored settings and the checkpoint of `step`, by default the one that `export.which` selects.
 
+    Args:
+        named: See `check_locations`.
+
     Raises:
-        RaylmError: There is no such checkpoint, or the model needs code that the caller doesn't trust.
+        RaylmError: There is no such checkpoint, or the model needs code or storage that the caller doesn't trust.
     """
     check_run_format(run.store)
     config = run.find_snapshots(load_config(TrainConfig, run.path / CONFIG_FILE, is_stored=True))
+    check_locations(run.store, config.model, config.lora, named=named)
     checkpoint = select_checkpoint(config, run) if step is None else None
     checkpoint = checkpoint or find_checkpoint(run.checkpoints, "last" if step is None else step)
     if attempts := read_meta(checkpoint).attempts:

@@ -83,7 +83,7 @@ def run_merge(location: str | Path, output: Path, base: str | None, dtype: str =
         raise ModelError(str(adapter), "replicates layers, which share their weights.", "Run it with PEFT.")
     named_base = source.base or peft_config.base_model_name_or_path
     if named_base and not base:
-        check_named_base(location, named_base, "Pass that model's Hub ID or folder with --base.")
+        check_named_base(location, named_base, "Pass that model with --base.")
     base = resolve_model(base).require_weights() if base else named_base
     if not base:
         raise ModelError(str(adapter), "does not name its base model.", "Pass it with --base.")

@@ -35,7 +35,7 @@ from raylm.runs.row_log import (
 )
 from raylm.runs.run_dir import CONFIG_FILE, RunDir, check_run_format
 from raylm.runs.storage import open_existing_run
-from raylm.runs.untrusted import read_rollout_table, replace_model_trust
+from raylm.runs.untrusted import check_locations, read_rollout_table, replace_model_trust
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
@@ -100,6 +100,7 @@ def _explain(run: RunDir, step: int | None, row: str | None, count: int, trust_r
     if config.objective.is_online:
         explained = _explain_rollouts(_read_rollouts(run.rollouts, records), step, row, count)
     else:
+        check_locations(run_dir, config.model, config.data.train)
         config = replace_model_trust(config, run, "explain", trust_remote_code=trust_remote_code)
         explained = _explain_rows(run, config, records, step, row, count)
     if not explained and row is None:

@@ -9,7 +9,6 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
-from urllib.parse import urlsplit
 
 from raylm.config.base import ConfigT, Mark
 from raylm.config.names import map_marked
@@ -25,8 +24,10 @@ from raylm.runs.fingerprint import fingerprint_adapter, fingerprint_model
 from raylm.runs.metrics import read_start_time
 from raylm.runs.parents import PARENT_FOLDERS
 from raylm.runs.run_dir import MARKER
-from raylm.storage.filesystem import ARROW_SCHEMES, format_path, get_basename, get_scheme
+from raylm.storage.endpoints import TRUSTED_VARIABLE, is_named
+from raylm.storage.filesystem import format_path, get_basename, get_scheme
 from raylm.storage.remote_path import AnyPath, parse_path, to_location
+from raylm.storage.urls import is_server_url
 from raylm.user_code.imports import is_object_name
 from raylm.utils.display import shorten_paths, warn_once
 
@@ -73,7 +74,7 @@ def resolve_starting_model(model: ResolvedModel) -> ResolvedModel:
     Raises:
         ModelError: One of them is unknown, deleted, replaced or unsafe to open.
     """
-    problem = "the model that it started from is gone or has changed, or is at an endpoint that you haven't named."
+    problem = f"the model that it started from is gone or has changed, or its endpoint isn't in {TRUSTED_VARIABLE}."
     gone = ModelError(format_path(model.name), problem)
     if model.base is None:
         raise gone
@@ -210,14 +211,9 @@ def _locate(ancestor: Ancestor, folders: Sequence[AnyPath]) -> Ancestor:
 
 
 def _may_follow(location: str, source: AnyPath) -> bool:
-    """Returns whether a location that was read from `source` is safe to open. Someone else's files must not name a
-    server or a storage endpoint, which would get the user's rows or credentials."""
-    if not get_scheme(location):
-        return True
-    return get_scheme(location) in ARROW_SCHEMES and urlsplit(location).query in (
-        "",
-        urlsplit(to_location(source)).query,
-    )
+    """Returns whether a model or run that was read from `source` is safe to open. A server would get the user's rows
+    and API key."""
+    return not is_server_url(location) and is_named(location, to_location(source))
 
 
 def _identify_run(folder: AnyPath) -> float | None:

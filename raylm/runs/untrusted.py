@@ -1,4 +1,4 @@
-"""Reads the parts of a run that could execute code, because a run may come from someone else.
+"""Reads the parts of a run that could execute code or leak credentials, because a run may come from someone else.
 
 A run's stored `trust_remote_code` records what its author allowed. Only the person running a command can allow it now.
 """
@@ -7,17 +7,33 @@ import shlex
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from raylm.config.base import list_texts
 from raylm.config.train import TrainConfig
 from raylm.errors import RunDirError
 from raylm.models.files.folder import resolve_model_folder
 from raylm.models.remote_code import needs_own_code
 from raylm.runs.run_dir import RunDir
 from raylm.storage.arrow_tables import PICKLES_PROBLEM, has_pickles
+from raylm.storage.endpoints import explain_unnamed, is_named
+from raylm.storage.remote_path import AnyPath, to_location
 
 if TYPE_CHECKING:
     import pyarrow as pa
 
 _IN_PYTHON = "(in Python, pass trust_remote_code=True)"
+
+
+def check_locations(run: AnyPath, *stored: object, named: object = ()) -> None:
+    """Raises RunDirError if opening a run's or sweep's stored settings would send credentials to a stranger.
+
+    Args:
+        stored: The sections or values that the caller is about to open.
+        named: The user's own settings, if the command has any.
+    """
+    own_locations = [to_location(run), *list_texts(named)]
+    for location in list_texts(stored):
+        if not is_named(location, *own_locations):
+            raise RunDirError(str(run), *explain_unnamed(location))
 
 
 def replace_model_trust(config: TrainConfig, run: RunDir, command: str, *, trust_remote_code: bool) -> TrainConfig:

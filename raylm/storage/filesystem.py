@@ -54,7 +54,7 @@ def check_url(path: str) -> None:
             "has no query string: raylm strips it from saved URLs because it may contain a signature.",
             "Set the full URL again, for example data='https://host/file.jsonl?signature=…'.",
         )
-    if ":" in _split_url(path)[0].rpartition("@")[0]:
+    if ":" in split_url(path)[0].rpartition("@")[0]:
         raise DataError(
             format_path(path),
             "contains a password, which would appear in logs and run directories.",
@@ -64,7 +64,7 @@ def check_url(path: str) -> None:
 
 def get_object_key(path: str) -> str:
     """Returns the part of a URL after the bucket or host, without options. Local paths are returned unchanged."""
-    return _split_url(path)[1] if get_scheme(path) else path
+    return split_url(path)[1] if get_scheme(path) else path
 
 
 def get_suffix(path: str) -> str:
@@ -73,7 +73,7 @@ def get_suffix(path: str) -> str:
     return next((suffix for suffix in reversed(suffixes) if suffix not in COMPRESSIONS), "")
 
 
-def _split_url(path: str) -> tuple[str, str, str]:
+def split_url(path: str) -> tuple[str, str, str]:
     """Returns bucket or host, key, and options."""
     location, _, options = path.partition("://")[2].partition("?")
     bucket, _, key = location.partition("/")
@@ -82,8 +82,14 @@ def _split_url(path: str) -> tuple[str, str, str]:
 
 def with_key(path: str, key: str) -> str:
     """Returns the URL of another key in the same bucket, with the same options."""
-    bucket, _, options = _split_url(path)
+    bucket, _, options = split_url(path)
+    key = key if get_scheme(path) in WEB_SCHEMES else _escape_key(key)
     return f"{get_scheme(path)}://{bucket}/{key}" + (f"?{options}" if options else "")
+
+
+def _escape_key(key: str) -> str:
+    """Keeps a name from a listing or a row from adding options, such as another endpoint, to a URL."""
+    return key.replace("?", "%3F")
 
 
 def resolve_filesystem(path: str) -> "tuple[FileSystem, str]":
@@ -95,7 +101,7 @@ def resolve_filesystem(path: str) -> "tuple[FileSystem, str]":
     from pyarrow import fs
 
     check_url(path)
-    bucket, key, options = _split_url(path)
+    bucket, key, options = split_url(path)
     if get_scheme(path) in ("gs", "gcs") and "retry_limit_seconds" not in options:  # Arrow's default is 15 minutes
         options = f"{options}&retry_limit_seconds={_GOOGLE_RETRIES_S}".lstrip("&")
     url = f"{get_scheme(path)}://{bucket}" + (f"?{options}" if options else "")
@@ -111,6 +117,15 @@ def resolve_filesystem(path: str) -> "tuple[FileSystem, str]":
     return system, f"{root.rstrip('/')}/{key}".rstrip("/")
 
 
+def read_s3_endpoint() -> dict[str, str]:
+    """Returns the S3 endpoint that the environment sets, as a URL's options. Empty for AWS itself."""
+    endpoint = os.environ.get("AWS_ENDPOINT_URL_S3") or os.environ.get("AWS_ENDPOINT_URL")
+    if not endpoint:
+        return {}
+    parts = urlsplit(endpoint)
+    return {"endpoint_override": parts.netloc or endpoint, "scheme": parts.scheme or "https"}
+
+
 def _open_s3(bucket: str, options: str) -> "FileSystem":
     """Returns an S3 file system with short timeouts. `from_uri` would wait 100 seconds for an endpoint that does not
     respond."""
@@ -119,10 +134,8 @@ def _open_s3(bucket: str, options: str) -> "FileSystem":
     settings = dict(parse_qsl(options))
     if unknown := [name for name in settings if name not in _S3_OPTIONS]:
         raise ValueError(f"unknown option {unknown[0]}; supported: {', '.join(_S3_OPTIONS)}")
-    endpoint = os.environ.get("AWS_ENDPOINT_URL_S3") or os.environ.get("AWS_ENDPOINT_URL")
-    if endpoint and "endpoint_override" not in settings:
-        parts = urlsplit(endpoint)
-        settings = {"endpoint_override": parts.netloc or endpoint, "scheme": parts.scheme or "https", **settings}
+    if "endpoint_override" not in settings:
+        settings = read_s3_endpoint() | settings
     if "endpoint_override" not in settings and "region" not in settings:
         settings["region"] = fs.resolve_s3_region(bucket)
     return fs.S3FileSystem(
@@ -194,7 +207,7 @@ def describe_io_error(error: BaseException) -> str:
 def join_url(url: str, name: str) -> str:
     """Returns the URL of a file in a folder. Options after `?` in the URL of the folder are kept."""
     path, separator, options = url.partition("?")
-    return f"{path.rstrip('/')}/{name}{separator}{options}"
+    return f"{path.rstrip('/')}/{_escape_key(name)}{separator}{options}"
 
 
 def get_basename(url: str) -> str:

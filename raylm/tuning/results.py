@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from raylm.config.load import dump_yaml
+from raylm.config.train import TrainConfig
 from raylm.errors import CheckpointError, RaylmError
 from raylm.runs.attempts import read_attempts
 from raylm.runs.checkpoints.layout import find_checkpoint, list_checkpoints, remove_checkpoint
@@ -189,21 +190,23 @@ def _add_best(result: SweepResult, configs: TrialConfigs, trial: Trial, report: 
     except CheckpointError as error:
         logger.warning("%s", error)
         return replace(result, export_failed=needs_model)
-    has_model = needs_model and _export_best(run_dir, report.step, config.model.trust_remote_code)
+    has_model = needs_model and _export_best(run_dir, report.step, config)
     export_dir = str(best_run.export) if has_model else None
     return replace(
         result, checkpoint=str(checkpoint), export_dir=export_dir, export_failed=needs_model and not has_model
     )
 
 
-def _export_best(run_dir: Path, step: int, trust_remote_code: bool) -> bool:
+def _export_best(run_dir: Path, step: int, own_config: TrainConfig) -> bool:
     """Exports the checkpoint that the trial was ranked by, and returns whether the export succeeded."""
     from raylm.exporting.checkpoint import read_export_source  # imports PyTorch
 
+    run = RunDir(run_dir)
+    is_trusted = own_config.model.trust_remote_code
     try:
-        config, checkpoint = read_export_source(RunDir(run_dir), step, trust_remote_code=trust_remote_code)
+        config, checkpoint = read_export_source(run, step, trust_remote_code=is_trusted, named=own_config)
         with watch_export(run_dir):
-            run_export(config, RunDir(run_dir), checkpoint)
+            run_export(config, run, checkpoint)
     except Exception as error:  # the sweep's other results are still valid
         message = "The best checkpoint could not be exported: %s To try again: raylm export %s --step %d"
         logger.warning(message, error, run_dir, step, exc_info=not isinstance(error, RaylmError))

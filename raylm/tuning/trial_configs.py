@@ -26,6 +26,7 @@ from raylm.optim.checks import check_optimizer_use
 from raylm.optim.registry import OPTIMIZERS
 from raylm.runs.attempts import read_attempts
 from raylm.runs.trackers.uploader import check_trackers
+from raylm.runs.untrusted import check_locations
 from raylm.storage.absolute_paths import make_path_absolute
 from raylm.training.resolve import ResolvedRun, resolve, resolve_with_tokenizer
 from raylm.tuning.resources import count_local_cpus
@@ -90,7 +91,8 @@ class TrialConfigs:
         self._checked: dict[str, ResolvedRun] = {}
         self._commits: dict[str, str] = {}
         self._auto_workers: dict[str, int] = {}
-        for number in read_trials(sweep_dir):
+        for number, trial in read_trials(sweep_dir).items():
+            check_locations(self.trial_dir(number), dict(trial.settings), named=self.config)
             for attempt in read_attempts(self.trial_dir(number)):
                 self._commits |= attempt.commits
         self._check_keys()

@@ -50,8 +50,10 @@ from raylm.data.formats.renaming import (
     name_columns,
     respell_columns,
 )
+from raylm.data.problems import RowProblem
 from raylm.data.schema import MESSAGE_LISTS, parse_if_json
 from raylm.errors import DataError, join_names, suggest_name
+from raylm.storage.endpoints import explain_unnamed, is_named
 from raylm.storage.filesystem import format_path, get_scheme, get_suffix
 from raylm.storage.hub_files import HUB_SCHEME
 from raylm.utils.display import warn_once
@@ -94,13 +96,17 @@ class SourceFile:
     aliases: Aliases = field(default_factory=dict)
     image_folder: str = ""
 
-    def apply_image_folder(self, row: ParsedRow) -> ParsedRow:
-        """Returns a row whose image paths lead to `image_folder`."""
-        if not (self.image_folder and row.has_images):
+    def resolve_images(self, row: ParsedRow) -> ParsedRow:
+        """Returns a row whose image paths lead to `image_folder`. Raises RowProblem if one isn't safe to open."""
+        if not row.has_images:
             return row
         fields = dict(row.fields)
         for key in fields.keys() & MESSAGE_LISTS:
-            fields[key] = [locate_message_images(message, self.image_folder) for message in fields[key]]
+            for image in [image for message in fields[key] for image in message.get("images", ())]:
+                if get_scheme(str(image)) and not is_named(image, self.path, self.image_folder):
+                    raise RowProblem(*explain_unnamed(image))
+            if self.image_folder:
+                fields[key] = [locate_message_images(message, self.image_folder) for message in fields[key]]
         return replace(row, value=fields)
 
     @property

@@ -132,7 +132,7 @@ def parse_text(text: str, declared_format: str, file: SourceFile, role_map: Mapp
     if format_name == "auto" and not file.columns and isinstance(instance, dict):
         instance = _convert_generated_row(instance)
     try:
-        return file.apply_image_folder(parse_row(instance, format_name, role_map, file.columns, file.aliases))
+        return file.resolve_images(parse_row(instance, format_name, role_map, file.columns, file.aliases))
     except LayoutProblem as problem:
         raise add_advice(problem, instance, file) from None
 

@@ -27,6 +27,7 @@ from raylm.models.template_defaults import (
     wraps_text2text,
 )
 from raylm.storage.files import write_atomically
+from raylm.storage.filesystem import get_basename
 from raylm.storage.remote_path import AnyPath, parse_path
 
 if TYPE_CHECKING:
@@ -88,6 +89,7 @@ class ExportRecord:
     image_processor: dict[str, Any] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
+        object.__setattr__(self, "run", get_basename(self.run))
         if str(self.template_setting).endswith((".yaml", ".yml")):  # a path is neither published nor followed
             object.__setattr__(self, "template_setting", None)
 

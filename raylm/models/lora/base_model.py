@@ -11,6 +11,7 @@ from raylm.models.files.download import fetch_model
 from raylm.models.files.export_record import find_record
 from raylm.models.files.folder import locate_model, read_json, resolve_model_folder
 from raylm.models.files.weight_sample import sample_weights
+from raylm.storage.endpoints import explain_unnamed, is_named
 from raylm.storage.filesystem import format_path, get_scheme
 from raylm.storage.remote_path import AnyPath, parse_path
 
@@ -44,7 +45,9 @@ def sample_base(model: str, revision: str | None = None) -> BaseSample:
 
 
 def check_named_base(adapter: str, base: str, remedy: str) -> None:
-    """Raises ModelError if an adapter names a base folder that isn't here, such as a path on its author's machine."""
+    """Raises ModelError if an adapter's base isn't safe to open, or is a folder on its author's machine."""
+    if not is_named(base, adapter):
+        raise ModelError(format_path(adapter), explain_unnamed(base)[0], remedy)
     if not (get_scheme(base) or parse_path(base).is_dir()):
         try:
             locate_model(base)

@@ -24,6 +24,7 @@ from raylm.runs.checkpoints.layout import (
 from raylm.runs.metrics import read_metrics
 from raylm.runs.run_dir import RunDir, describe_existing_result, dump_stored_settings
 from raylm.runs.storage import restore_history
+from raylm.runs.untrusted import check_locations
 from raylm.storage.filesystem import format_path
 from raylm.storage.remote_path import AnyPath, parse_path, to_location
 from raylm.storage.urls import hide_secrets
@@ -79,7 +80,9 @@ def find_origin(config: TrainConfig, run: RunDir) -> str | None:
     if config.training.resume != "auto" or locate_checkpoint(config, run):
         return None
     attempts = read_attempts(run.store)
-    return attempts[-1].origin if attempts else None
+    origin = attempts[-1].origin if attempts else None
+    check_locations(run.store, origin, named=config)
+    return origin
 
 
 def find_resumed_attempt(config: TrainConfig, run: RunDir) -> Attempt | None:

@@ -15,6 +15,7 @@ from raylm.data.snapshots.folders import Snapshot, count_needed_rows, find_diges
 from raylm.data.snapshots.objects import DataObject, LoadedConfig
 from raylm.errors import CheckpointError
 from raylm.runs.run_dir import RunDir, open_run_dir
+from raylm.storage.endpoints import is_named
 from raylm.storage.filesystem import format_path, get_basename
 from raylm.training.resolve import make_paths_absolute
 from raylm.training.resume.point import find_resumed_attempt, starts_from_other_run
@@ -97,7 +98,8 @@ def _find_earlier_snapshot(data_object: DataObject, earlier: DataConfig, current
 
 def _find_complete_snapshot(earlier_path: str, run: RunDir) -> str | None:
     own_path = run.snapshots.locate(get_basename(earlier_path))  # the run directory may have moved
-    return next(filter(is_complete, (own_path, earlier_path)), None)
+    paths = [path for path in (own_path, earlier_path) if is_named(path, own_path)]
+    return next(filter(is_complete, paths), None)
 
 
 def _check_same_rows(data_object: DataObject, saved: str, run: RunDir, max_rows: int | None) -> None:
