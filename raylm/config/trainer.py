@@ -290,7 +290,8 @@ class LoraConfig(BaseConfig):
     alpha_pattern: dict[str, Annotated[float, Field(gt=0)]] = {}
     """Per-module alphas, matched like `rank_pattern`."""
     modules_to_save: tuple[str, ...] = ()
-    """Modules to train in full and save with the adapter, such as `norm`."""
+    """Modules to train in full and save with the adapter, such as `[embed_tokens, lm_head]` or `norm`. Tied embeddings
+    stay tied. vLLM can then serve the exported model, but not the adapter."""
     trainable_tokens: bool = True
     """Also train and save the embeddings of tokens added by `raylm vocab extend`. If false, the model won't learn
     them."""

@@ -69,6 +69,13 @@ def find_tied_linears(model: nn.Module) -> set[nn.Linear]:
     return {linear for linear in linears if num_uses[id(linear.weight)] > 1}
 
 
+def find_tied_names(model: nn.Module) -> dict[str, str]:
+    """Returns a second name for each parameter that has one, such as a tied output layer's, by its usual name."""
+    usual_names = {parameter: name for name, parameter in model.named_parameters()}
+    all_names = model.named_parameters(remove_duplicate=False)
+    return {usual_names[parameter]: name for name, parameter in all_names if name != usual_names[parameter]}
+
+
 def get_untied_embeddings(model: "PreTrainedModel | PeftModel") -> tuple[nn.Embedding, nn.Linear] | tuple[None, None]:
     """Returns the embedding and the output layer, or (None, None) if they are tied or are not plain PyTorch layers."""
     model = unwrap_model(model)

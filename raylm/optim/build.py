@@ -63,7 +63,11 @@ def list_arguments(name: str) -> Mapping[str, inspect.Parameter]:
 
 
 def build_optimizer(
-    named_parameters: Iterable[tuple[str, "Parameter"]], config: OptimizerConfig, *, head_dims: Sequence[int] = ()
+    named_parameters: Iterable[tuple[str, "Parameter"]],
+    config: OptimizerConfig,
+    *,
+    head_dims: Sequence[int] = (),
+    tied_names: Mapping[str, str] | None = None,
 ) -> "Optimizer":
     """Returns an optimizer with a parameter group for each learning rate and weight decay. Matrices decay, norms and
     biases do not. Embeddings decay if `decay_embeddings` is set.
@@ -72,16 +76,17 @@ def build_optimizer(
         named_parameters: All parameters that require gradients. Each belongs to exactly one group.
         head_dims: Attention head sizes. Some optimizers treat a head as a block of rows; if the sizes differ by layer,
             the block size is their greatest common divisor, so no block spans two heads.
+        tied_names: A tied parameter's name -> its other name, which `learning_rates` may use as well.
 
     Raises:
-        ConfigError: A `learning_rates` pattern matches no parameter.
+        ConfigError: A `learning_rates` pattern matches no parameter, or a tied parameter gets two rates.
     """
     spec = get_optimizer_spec(config.name)
     head_dim = math.gcd(*head_dims)
     unused = set(config.learning_rates)
     groups: dict[tuple[tuple[str, float], ...], list[Parameter]] = {}
     for name, parameter in named_parameters:
-        patterns = [pattern for pattern in config.learning_rates if matches_name_parts(name, pattern)]
+        patterns = _match_rates(config.learning_rates, name, (tied_names or {}).get(name, name))
         unused -= set(patterns)
         decays = is_matrix(name, parameter.ndim) and (config.decay_embeddings or not _EMBEDDING.search(name))
         settings = {
@@ -115,6 +120,15 @@ def build_optimizer(
         set_default_foreach(optimizer, foreach=False)
     optimizer.needs_full_weights = bool(spec.from_full_weight)  # then strategies that shard weights gather them
     return optimizer
+
+
+def _match_rates(rates: Mapping[str, float], name: str, tied_name: str) -> list[str]:
+    own = [pattern for pattern in rates if matches_name_parts(name, pattern)]
+    tied = [pattern for pattern in rates if matches_name_parts(tied_name, pattern)]
+    if own and tied and rates[own[0]] != rates[tied[0]]:
+        problem = f"{own[0]} and {tied[0]} are tied, so they're one matrix."
+        raise ConfigError("optimizer.learning_rates", problem, "Give them the same rate.")
+    return own + tied
 
 
 def allows_foreach(trainable: Iterable["Parameter"]) -> bool:

@@ -86,6 +86,9 @@ CONFIGURATIONS = {
         "pairs",
         {"objective.name": "dpo", "training.method": "lora", "data.eval_ratio": 0.2, "training.evals_per_epoch": 1},
     ),
+    "embeddings_dpo": Configuration(
+        "pairs", {"objective.name": "dpo", "training.method": "lora", "lora.modules_to_save": ["embed_tokens"]}
+    ),
     "kto": Configuration("labeled", {"objective.name": "kto"}),
     "grpo": Configuration(
         "prompts",
@@ -135,6 +138,7 @@ SLOW = {
     ("optimizer_object", 2): ("train", "resume"),
     ("experts_dpo", 1): ("train", "resume", "explain"),
     ("experts_qlora", 1): ENTRY_POINTS,
+    ("embeddings_dpo", 1): ("train", "resume", "explain"),
 }
 """The same for `make test-slow`."""
 

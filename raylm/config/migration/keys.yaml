@@ -24,6 +24,7 @@ Axolotl:
   lora_target_modules: "`lora.target_modules`"
   lora_target_linear: "`lora.target_modules=all-linear`, the default"
   lora_modules_to_save: "`lora.modules_to_save`"
+  embedding_lr, embedding_learning_rate: "`optimizer.learning_rates={embed_tokens: 1e-5, lm_head: 1e-5}`; LoRA also needs both in `lora.modules_to_save`"
   lora_model_dir: "`lora.adapter`"
   peft_use_rslora: "`lora.use_rslora`"
   peft_use_dora: "`lora.use_dora`"

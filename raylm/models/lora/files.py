@@ -212,7 +212,8 @@ def _read_rank_settings(config: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _check_trainable(config: Mapping[str, Any], names: Iterable[str], where: str) -> None:
-    parts = ("lora_", "trainable_tokens", *(config.get("modules_to_save") or ()))
+    saved = [*(config.get("modules_to_save") or ()), *(config.get("modules_to_tie") or ())]
+    parts = ("lora_", "trainable_tokens", *saved)
     base = next((name for name in names if not any(part in name for part in parts)), None)
     ignored: tuple[str, ...] = _TRAINABLE
     if all(map(_TRAINABLE_PARAMETER.fullmatch, config.get("target_parameters") or ())):

@@ -16,7 +16,7 @@ from raylm.errors import ModelError, first_line
 from raylm.models.experts.lora import list_other_parameter_adapters, use_low_rank_products
 from raylm.models.files.download import fetch_adapter
 from raylm.models.files.folder import get_loaded_commit
-from raylm.models.lora.apply import list_embedding_layers
+from raylm.models.lora.apply import apply_peft_config, list_embedding_layers, list_unsaved_layers, saves_tied_layers
 from raylm.models.lora.base_model import check_adapter_base, sample_base
 from raylm.models.lora.files import CONFIG_FILE, TRAIN_ON_MERGED, read_adapter, warn_about_layers
 from raylm.models.tokenizer import load_tokenizer
@@ -51,7 +51,6 @@ def load_peft_adapter(
     Raises:
         ModelError: A tensor of the adapter matches no module of the model, or one is missing.
     """
-    from peft import get_peft_model
     from peft.tuners.tuners_utils import BaseTunerLayer
 
     peft_config.inference_mode = not trainable
@@ -61,7 +60,7 @@ def load_peft_adapter(
         # here, so this stays until PEFT can be told so.
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")
-            peft_model = get_peft_model(model, peft_config)
+            peft_model = apply_peft_config(model, peft_config)
             loaded = peft_model.load_adapter(str(folder), "default", is_trainable=trainable, torch_device="cpu")
     except (RuntimeError, ValueError, KeyError, TypeError) as error:
         problem = f"does not fit {name}: {' '.join(str(error).split())[:200]}"
@@ -87,6 +86,8 @@ def continue_adapter(model: "PreTrainedModel", config: LoraConfig) -> "PeftModel
     Raises:
         ModelError: The adapter belongs to another model.
     """
+    from peft.tuners.lora import LoraLayer
+
     assert config.adapter is not None
     folder = fetch_adapter(config.adapter)
     check_adapter_base(folder, sample_base(model.name_or_path, get_loaded_commit(model.config)), config.adapter)
@@ -107,13 +108,20 @@ def continue_adapter(model: "PreTrainedModel", config: LoraConfig) -> "PeftModel
         )
     peft_config.lora_dropout = config.dropout
     new_token_ids = get_new_token_ids(model.config)
-    if new_token_ids and not peft_config.trainable_token_indices:
+    saved = peft_config.modules_to_save or ()
+    if saves_tied_layers(model, saved) and not peft_config.ensure_weight_tying:
+        problem = "has separated the model's tied embedding and output layer, which raylm does not train."
+        raise ModelError(str(folder), problem, TRAIN_ON_MERGED)
+    if new_token_ids and list_unsaved_layers(model, saved) and not peft_config.trainable_token_indices:
         logger.warning(
             "%s does not contain the %d tokens that are new to this model: they are not trained",
             folder,
             len(new_token_ids),
         )
     peft_model = load_peft_adapter(model, folder, peft_config, trainable=True)
+    if isinstance(model.get_output_embeddings(), LoraLayer):
+        problem = "has low-rank matrices on the output layer, which raylm does not train."
+        raise ModelError(str(folder), problem, TRAIN_ON_MERGED)
     if untrainable := list_other_parameter_adapters(peft_model):
         problem = (
             f"adapts a parameter of {untrainable[0].removeprefix('base_model.model.')}, which raylm does not train."

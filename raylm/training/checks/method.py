@@ -22,6 +22,7 @@ from raylm.models.nf4 import (
     report_unquantized_weights,
 )
 from raylm.models.prepare import prepare_model
+from raylm.models.structure import find_tied_names
 from raylm.optim.build import build_optimizer
 from raylm.optim.registry import get_optimizer_spec
 
@@ -65,7 +66,7 @@ def check_method(config: TrainConfig, model_config: "PretrainedConfig") -> None:
         _check_expert_adapters(config, model)
     if has_patterns:
         trainable = [(name, parameter) for name, parameter in model.named_parameters() if parameter.requires_grad]
-        build_optimizer(trainable, config.optimizer)  # raises if a learning rate pattern matches nothing
+        build_optimizer(trainable, config.optimizer, tied_names=find_tied_names(model))  # checks the patterns
 
 
 def check_compiler() -> None:

@@ -20,6 +20,7 @@ from raylm.models.attention.switch import get_attention
 from raylm.models.gradient_checkpointing import resolve_checkpointing
 from raylm.models.nf4 import count_original_elements
 from raylm.models.sizes import list_head_dims
+from raylm.models.structure import find_tied_names
 from raylm.objectives.build import make_module
 from raylm.objectives.load import choose_training_precision, load_checked
 from raylm.objectives.module import LossModule
@@ -99,15 +100,10 @@ def train_worker(
         module = make_module(model, config, device, precision)
         if events:
             _report_model(module, config, events)
-        strategy = build_strategy(
-            config,
-            module,
-            lambda trainable: build_optimizer(
-                trainable, config.optimizer, head_dims=list_head_dims(module.model.config)
-            ),
-            device,
-            precision=precision,
-        )
+        head_dims = list_head_dims(module.model.config)
+        tied_names = find_tied_names(module.model)
+        build = partial(build_optimizer, config=config.optimizer, head_dims=head_dims, tied_names=tied_names)
+        strategy = build_strategy(config, module, build, device, precision=precision)
         if events:
             events.write(Phase.CHECKING_MODEL)  # what `load_checked` does next
         return strategy

@@ -96,14 +96,27 @@ def test_a_whole_output_layer_beside_adapters_learns(untied_model_dir: Path) -> 
     assert not torch.equal(trained, base)
 
 
-def test_names_that_match_nothing_or_a_tied_matrix_are_refused(tiny_model_dir: Path) -> None:
+def test_names_that_match_nothing_are_refused(tiny_model_dir: Path) -> None:
     with pytest.raises(ModelError, match=r"lora.rank_pattern: w_pack matches no adapted linear module"):
         add_lora(_load(tiny_model_dir), LoraConfig(rank_pattern={"w_pack": 3}), seed=0)
     with pytest.raises(ModelError, match=r"lora.modules_to_save: nom matches no module"):
         add_lora(_load(tiny_model_dir), LoraConfig(modules_to_save=("nom",)), seed=0)
-    for name in ("lm_head", "embed_tokens"):
-        with pytest.raises(ModelError, match="is tied"):
-            add_lora(_load(tiny_model_dir), LoraConfig(modules_to_save=(name,)), seed=0)
+
+
+@pytest.mark.parametrize("layers", [("embed_tokens",), ("lm_head",), ("embed_tokens", "lm_head")])
+def test_embeddings_as_targets_lead_to_modules_to_save(tiny_model_dir: Path, layers: tuple[str, ...]) -> None:
+    with pytest.raises(ModelError) as raised:
+        add_lora(_load(tiny_model_dir), LoraConfig(target_modules=("q_proj", *layers)), seed=0)
+    assert raised.value.where == "lora.target_modules"
+    assert "lora.modules_to_save=[embed_tokens,lm_head]" in raised.value.remedy
+
+
+def test_a_tied_output_layer_with_a_bias_is_refused_rather_than_changed(tiny_model_dir: Path) -> None:
+    model = _load(tiny_model_dir)
+    model.lm_head.bias = torch.nn.Parameter(torch.ones(model.config.vocab_size))
+    with pytest.raises(ModelError) as raised:
+        add_lora(model, LoraConfig(modules_to_save=("embed_tokens",)), seed=0)
+    assert raised.value.where == "lora.modules_to_save"
 
 
 def test_dora_over_weights_in_bf16_starts_with_their_outputs(tiny_model_dir: Path) -> None:
