@@ -9,7 +9,7 @@ from typing import Annotated, Any, Literal
 from pydantic import BeforeValidator, JsonValue
 
 from raylm.config.base import ValueT
-from raylm.errors import ConfigError
+from raylm.errors import ON_EVERY_NODE, ConfigError
 from raylm.storage.urls import to_local_path
 
 ENGINE_CAPACITY_KEYS = (
@@ -45,7 +45,7 @@ def check_no_secrets(arguments: Mapping[str, Any], where: str) -> None:
     reports, trackers and the cluster's store."""
     for path in _iter_key_paths(arguments, where):
         if _SECRET.match(path.rpartition(".")[2]):
-            remedy = "Set an environment variable such as HF_TOKEN on every node instead."
+            remedy = f"Use environment variables such as HF_TOKEN instead. {ON_EVERY_NODE}."
             raise ConfigError(path, "looks like a secret, which raylm would write to files.", remedy)
 
 

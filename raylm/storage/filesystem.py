@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Literal
 from urllib.parse import parse_qsl, urlsplit
 
 from raylm.cluster.ray_jobs import make_job_paths_relative
-from raylm.errors import DataError, StorageError, first_line
+from raylm.errors import ON_EVERY_NODE, DataError, StorageError, first_line
 from raylm.storage.urls import has_hidden_part, hide_secrets
 
 if TYPE_CHECKING:
@@ -22,6 +22,7 @@ RUN_SCHEMES = ("s3", "gs", "gcs")
 """The object stores that can hold a run. It relies on files being replaced atomically, unlike on Azure and HDFS."""
 ARROW_SCHEMES = (*RUN_SCHEMES, "abfs", "abfss", "hdfs")
 WEB_SCHEMES = ("http", "https")
+_ACCESS_ERRORS = ("ACCESS_DENIED", "INVALID_ACCESS_KEY_ID", "PERMISSION_DENIED", "UNAUTHENTICATED")  # S3's and Google's
 BUFFER_BYTES = 8 * 2**20
 """Size of a read buffer. Object storage receives one request per buffer."""
 CONNECT_S = 5
@@ -201,7 +202,10 @@ def describe_io_error(error: BaseException) -> str:
         return first_line(error) if isinstance(error, OSError) else type(error).__name__
     text = error.strerror if isinstance(error, OSError) else None
     text = (text or first_line(error)).removeprefix("google::cloud::Status(")
-    return text.partition(" error_info={")[0].rstrip(".")  # Google's client repeats its message there
+    text = text.partition(" error_info={")[0].rstrip(".")  # Google's client repeats its message there
+    if any(sign in text for sign in _ACCESS_ERRORS) and ON_EVERY_NODE not in text:  # `as_os_error` may have added it
+        return f"{text}. Credentials and endpoints come from environment variables. {ON_EVERY_NODE}"
+    return text
 
 
 def join_url(url: str, name: str) -> str:

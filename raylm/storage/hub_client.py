@@ -15,7 +15,7 @@ from functools import cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal, TypeVar
 
-from raylm.errors import RunDirError
+from raylm.errors import ON_EVERY_NODE, RunDirError
 from raylm.storage.files import get_user_cache
 from raylm.storage.urls import HUB_TIMEOUT_S
 
@@ -29,7 +29,7 @@ RepoType = Literal["model", "dataset"]
 _OUTAGE_S = 600
 _RETRY_DELAYS_S = (1, 2, 4)
 _TRANSIENT_STATUSES = (408, 429, 500, 502, 503, 504)
-_LOGIN = "A private or gated repository needs `hf auth login` or HF_TOKEN on every node"
+_LOGIN = f"A private or gated repository needs `hf auth login` or HF_TOKEN, and a mirror HF_ENDPOINT. {ON_EVERY_NODE}"
 _outages: dict[str, float] = {}
 """When the Hub last failed to answer, by route. A marker file alone won't do, since the cache may be read-only."""
 
@@ -191,4 +191,5 @@ def _describe_failure(error: Exception) -> str:
         return f"the Hub returned {status}" + (f". {_LOGIN}" if status in (401, 403) else "")
     if isinstance(error, OSError) and error.strerror:
         return f"{get_hub_cache()} can't be written ({error.strerror}). Set HF_HUB_CACHE to another folder"
-    return f"the request failed ({type(error.__cause__ or error).__name__})"
+    cause = type(error.__cause__ or error).__name__
+    return f"the request failed ({cause}). A mirror needs HF_ENDPOINT, and a proxy HTTPS_PROXY. {ON_EVERY_NODE}"

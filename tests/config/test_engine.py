@@ -35,7 +35,7 @@ ONLINE = {"model.path": "m", "data.train": "d", "objective.name": "grpo", "rollo
 def test_secrets_are_refused_wherever_arguments_are_written_to_files(
     engine: dict[str, Any], path: str, tmp_path: Path
 ) -> None:
-    message = rf"engine.{path}: looks like a secret, .* Set an environment variable .* on every node"
+    message = rf"engine.{path}: looks like a secret, .* on every node before `ray start`"
     with pytest.raises(ConfigError, match=message):
         load_config(TrainConfig, {**ONLINE, "rollout.engine": engine})
     with pytest.raises(ConfigError, match=message):

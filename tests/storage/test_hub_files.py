@@ -109,7 +109,8 @@ def test_a_failed_stream_can_be_retried_and_shows_no_signature(hub: FakeHub, mon
 
 def test_a_private_dataset_asks_for_a_token(hub: FakeHub, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HF_TOKEN", "hf_wrong")
-    assert "HF_TOKEN on every node" in stopped_by("hf://org/rows")
+    message = stopped_by("hf://org/rows")
+    assert all(word in message for word in ("HF_TOKEN", "HF_ENDPOINT", "before `ray start`"))
 
 
 @pytest.mark.parametrize("name", ["absent.png", "../a.png"])

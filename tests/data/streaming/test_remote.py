@@ -105,6 +105,7 @@ def test_refused_credentials(bucket: Any, s3_server: str, monkeypatch: pytest.Mo
         _check_credentials(s3_server, from_request=b"inf")
     assert message.startswith("s3://data/a.jsonl: cannot be listed: ")
     assert "ACCESS_DENIED" in message
+    assert message.count("before `ray start`") == 1
     assert paths("s3://data/a.jsonl")
     monkeypatch.delenv("AWS_ACCESS_KEY_ID")
     monkeypatch.delenv("AWS_SECRET_ACCESS_KEY")

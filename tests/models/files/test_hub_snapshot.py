@@ -242,7 +242,13 @@ def test_misspelled_gated_and_private_models_say_why(hub: FakeHub, monkeypatch: 
     with pytest.raises(ModelError, match=r"403.*HF_TOKEN"):
         load_model_config(ModelConfig(path=MODEL))
     monkeypatch.setenv("HF_TOKEN", "hf_other")
-    with pytest.raises(ModelError, match=r"401.*HF_TOKEN"):
+    with pytest.raises(ModelError, match=r"401.*HF_TOKEN.*before `ray start`"):
+        load_model_config(ModelConfig(path=MODEL))
+
+
+def test_a_node_that_lacks_the_mirror_is_told_where_to_set_it(hub: FakeHub) -> None:
+    hub.num_drops = 100
+    with pytest.raises(ModelError, match=r"HF_ENDPOINT.*before `ray start`"):
         load_model_config(ModelConfig(path=MODEL))
 
 
