@@ -13,9 +13,17 @@ from functools import cache
 from types import ModuleType, TracebackType
 from typing import NoReturn
 
-from raylm.cluster.discovery import ADDRESS_VARIABLE, LOCAL, find_cluster, make_connection_error, reach_cluster
+from raylm.cluster.discovery import (
+    ADDRESS_VARIABLE,
+    JOB_REMEDY,
+    LOCAL,
+    find_cluster,
+    make_connection_error,
+    reach_cluster,
+)
 from raylm.cluster.local_ray import start_local_ray
 from raylm.cluster.ray_internals import has_started_ray, keep_sigterm_handler
+from raylm.errors import ClusterError
 from raylm.utils.cores import count_cores
 from raylm.utils.environment import set_default_variables, set_variables
 from raylm.utils.log_level import LEVEL_VARIABLE, choose_log_level, is_verbose
@@ -65,7 +73,7 @@ def connect_to_ray(address: str | None, *, num_cpus: int | None = None) -> Itera
     """
     import ray
 
-    if not ray.is_initialized():
+    if not is_connected():
         num_cpus = count_cores() if num_cpus is None else num_cpus
         _CONNECTIONS.append(_Connection(_connect(ray, address, num_cpus)))
     elif address and address not in ("auto", LOCAL) and has_started_ray():
@@ -204,9 +212,18 @@ def check_address(address: str | None) -> None:
 
 
 def is_connected() -> bool:
-    """Returns whether this process is connected to Ray, without importing it."""
+    """Returns whether this process is connected to Ray, without importing it. Raises ClusterError for Ray Client."""
+    refuse_ray_client()
     ray = sys.modules.get("ray")
     return bool(ray and ray.is_initialized())
+
+
+def refuse_ray_client() -> None:
+    """Raises ClusterError if this process has called `ray.init("ray://…")`."""
+    ray = sys.modules.get("ray")
+    if ray and ray.util.client.ray.is_connected():
+        remedy = f"{JOB_REMEDY} To run on this machine instead, call ray.shutdown() first."
+        raise ClusterError('ray.init("ray://…")', "raylm does not support Ray Client.", remedy)
 
 
 def would_start_ray(address: str | None) -> bool:

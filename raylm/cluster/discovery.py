@@ -17,7 +17,7 @@ ADDRESS_VARIABLE = "RAY_ADDRESS"
 LOCAL_REMEDY = "To run without the cluster, set RAY_ADDRESS=local and give no other address."
 _TOKEN_ERRORS = ("AuthenticationError", "Unauthenticated", "InvalidAuthToken", "Unauthorized", "Forbidden")
 """Substrings of the errors that Ray raises when a cluster rejects the token, over Ray's protocol or HTTP."""
-_JOB_REMEDY = "Submit the command as a job: ray job submit --address http://HOST:8265 --working-dir . -- raylm ..."
+JOB_REMEDY = "Submit the command as a job: ray job submit --address http://HOST:8265 --working-dir . -- raylm ..."
 
 
 def find_cluster(address: str | None) -> str | None:
@@ -60,7 +60,7 @@ def reach_cluster(address: str) -> str:
 
     address = _resolve_dashboard_url(address)
     if address.startswith("ray://"):
-        raise ClusterError(f"Ray cluster {address}", "raylm does not support Ray Client.", _JOB_REMEDY)
+        raise ClusterError(f"Ray cluster {address}", "raylm does not support Ray Client.", JOB_REMEDY)
     host, _, port = address.rpartition(":")
     if not port.isdigit():
         raise ClusterError(f"Ray cluster {address}", "is not a valid address.", "Use HOST:PORT, auto or local.")
@@ -69,7 +69,7 @@ def reach_cluster(address: str) -> str:
     except OSError as error:
         raise make_connection_error(address, error) from None
     if not any(process.info["name"] == "raylet" for process in psutil.process_iter(["name"])):
-        raise ClusterError(f"Ray cluster {address}", "this machine is not one of its nodes.", _JOB_REMEDY)
+        raise ClusterError(f"Ray cluster {address}", "this machine is not one of its nodes.", JOB_REMEDY)
     return address
 
 
@@ -112,6 +112,6 @@ def _resolve_dashboard_url(address: str) -> str:
         raise make_connection_error(address, error) from None
     if session_name not in clusters:
         problem = "is a dashboard address, and this machine is not a node of its cluster."
-        remedy = f"{_JOB_REMEDY} {LOCAL_REMEDY}"
+        remedy = f"{JOB_REMEDY} {LOCAL_REMEDY}"
         raise ClusterError(f"Ray cluster {address}", problem, remedy)
     return clusters[session_name]

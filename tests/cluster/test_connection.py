@@ -6,6 +6,7 @@ import subprocess
 import sys
 import time
 from pathlib import Path
+from typing import Any
 from unittest import mock
 
 import pytest
@@ -15,6 +16,7 @@ from raylm.cluster.connection import check_address, connect_to_ray
 from raylm.cluster.discovery import make_connection_error
 from raylm.data.stages import as_stage, from_values, place_work, stream_values
 from raylm.errors import ClusterError
+from tests.support.ports import free_port
 
 PROGRAM = """
 import os
@@ -49,6 +51,52 @@ def test_a_process_ends_after_its_ray_has_died_but_not_after_a_shutdown() -> Non
     assert done.stdout == "Ray runs\ncontinues\n", done.stderr
     assert done.returncode == 128 + signal.SIGTERM, done.stderr
     assert "the local Ray instance exited" in done.stderr
+
+
+NOTEBOOK = """
+import sys
+from functools import partial
+import pytest
+import ray.data
+import raylm
+from raylm.errors import ClusterError
+
+port, model = sys.argv[1:]
+ray.init(f"ray://127.0.0.1:{port}")
+data = [{"prompt": "a", "response": "b"}] * 4
+for call in (
+    partial(raylm.train, model, data=data),
+    partial(raylm.plan, model, data=data),
+    partial(raylm.sweep, model, data=data, space={"learning_rate": [0.1, 0.2]}, search="grid"),
+    partial(raylm.generate, model, data=data),
+    partial(raylm.evaluate, model, data=data),
+    partial(raylm.generate, model, data=ray.data.from_items(data)),
+    partial(raylm.tokenize, ray.data.from_items(data), model),
+    partial(raylm.chat, model, "Hi"),
+    partial(raylm.deploy, model),
+    lambda: raylm.serve(model).__enter__(),
+    lambda: raylm.serve_ui().__enter__(),
+    lambda: raylm.connect().__enter__(),
+):
+    with pytest.raises(ClusterError, match="ray job submit"):
+        call()
+"""
+
+
+@pytest.mark.integration
+def test_an_open_ray_client_connection_gets_the_advice_to_submit_a_job(
+    ray_cluster: Any, tiny_model_dir: Path, tmp_path: Path
+) -> None:
+    port = str(free_port())
+    options = ["--mode=legacy", "--host=127.0.0.1", f"--port={port}"]
+    address = f"--address={ray_cluster.get_runtime_context().gcs_address}"
+    with subprocess.Popen([sys.executable, "-m", "ray.util.client.server", address, *options]) as server:
+        try:
+            command = [sys.executable, "-c", NOTEBOOK, port, str(tiny_model_dir)]
+            done = subprocess.run(command, capture_output=True, text=True, timeout=180, cwd=tmp_path)
+        finally:
+            server.kill()
+    assert done.returncode == 0, done.stderr
 
 
 @pytest.fixture

@@ -13,6 +13,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Generic
 
+from raylm.cluster.connection import refuse_ray_client
 from raylm.config.base import BaseConfig, ConfigT, map_texts
 from raylm.config.data import LAZY_TYPES, EvalSourceConfig, SourceConfig, find_object_type, is_data_object
 from raylm.config.load import Overrides, load_config
@@ -111,6 +112,8 @@ def load_with_objects(
     config = load_config(config_class, source, *layers)
     # An override may have replaced an object of the configuration.
     objects = tuple(item for item in finder.objects.values() if item.placeholder in repr(config))
+    if any(item.is_on_ray for item in objects):
+        refuse_ray_client()
     shared = config.data.columns if isinstance(config, TrainConfig) else getattr(config, "columns", {})
     return LoadedConfig(config, tuple(replace(item, columns={**item.columns, **shared}) for item in objects))
 

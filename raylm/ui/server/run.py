@@ -10,7 +10,6 @@ import os
 import re
 import secrets
 import stat
-import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -21,7 +20,7 @@ from urllib.parse import quote
 
 import uvicorn
 
-from raylm.cluster.connection import connect_to_ray, would_start_ray
+from raylm.cluster.connection import connect_to_ray, is_connected, would_start_ray
 from raylm.cluster.ray_internals import has_started_ray
 from raylm.cluster.ray_jobs import check_outlasts_job
 from raylm.config.ui import UiConfig
@@ -207,8 +206,7 @@ def _has_cluster(address: str | None) -> bool:
     Raises:
         ClusterError: Such a Ray prevents the connection to the cluster at `address`.
     """
-    ray = sys.modules.get("ray")  # if it is not imported, it is not connected
-    if not (ray and ray.is_initialized()):
+    if not is_connected():
         return not would_start_ray(address)
     if not has_started_ray():
         return address != "local"
