@@ -30,6 +30,7 @@ def add(commands: Commands) -> None:
     export.add_argument("model", metavar="RUN_OR_MODEL", help="run directory, or a model folder with --gguf or --push")
     export.add_argument(
         "--step",
+        action=StoreOnce,
         type=_parse_step,
         metavar="N|best|last",
         help="checkpoint to export; best goes by checkpoint.metric "
@@ -51,7 +52,7 @@ def add(commands: Commands) -> None:
         commands, "explain", _explain, "show the rows a run trained on, with their losses", "runs/mine"
     )
     explain.add_argument("run_dir", metavar="RUN", help="run directory (shows its hardest rows by default)")
-    explain.add_argument("--step", type=int, help="show this step's rows, highest loss first")
+    explain.add_argument("--step", action=StoreOnce, type=int, help="show this step's rows, highest loss first")
     explain.add_argument("--row", action=StoreOnce, metavar="FILE:LINE", help="show the steps that trained on this row")
     explain.add_argument("--rows", type=int, default=10, help="maximum number of rows (default: 10)")
     for command in (export, explain):
@@ -65,7 +66,9 @@ def add(commands: Commands) -> None:
     runs.add_argument(
         "--sort", default="date", metavar="KEY", help="--json field to sort by, such as eval_loss (ascending)"
     )
-    runs.add_argument("--of", metavar="MODEL", help="find the run that produced this model or adapter folder")
+    runs.add_argument(
+        "--of", action=StoreOnce, metavar="MODEL", help="find the run that produced this model or adapter folder"
+    )
     runs.add_argument("--settings", action="store_true", help="also list the settings that differ between runs")
     report = add_command(
         commands, "report", _write_report, "write a run's report.html, even while it's training", "runs/mine"

@@ -3,10 +3,10 @@
 import dataclasses
 import json
 import os
-from argparse import Namespace
+from argparse import SUPPRESS, Namespace
 
 import raylm
-from raylm.cli.arguments import Commands, add_command, add_group, add_settings, format_override
+from raylm.cli.arguments import Commands, StoreOnce, add_command, add_group, add_settings, format_override
 from raylm.errors import ConfigError
 from raylm.utils.formatting import format_percent
 
@@ -33,8 +33,9 @@ def add_adapters(commands: Commands) -> None:
         adapter, "merge", _merge, "merge an adapter into its base model", "runs/mine/adapter --output merged"
     )
     merge.add_argument("adapter", help="adapter folder, such as RUN/adapter")
-    merge.add_argument("--output", required=True, help="folder for the merged model")
-    merge.add_argument("--base", help="base model (default: from the adapter's configuration)")
+    merge.add_argument("others", nargs="*", help=SUPPRESS)
+    merge.add_argument("--output", action=StoreOnce, required=True, help="folder for the merged model")
+    merge.add_argument("--base", action=StoreOnce, help="base model (default: from the adapter's configuration)")
     merge.add_argument("--dtype", default="auto", metavar="auto|bf16|fp16|fp32", help="data type; see export.dtype")
 
 
@@ -65,6 +66,9 @@ def _list_optimizers(options: Namespace) -> None:
 
 
 def _merge(options: Namespace) -> None:
+    if options.others:
+        remedy = "Merge the first, and pass the result as --base for the next (docs/exports.md#combine-two-adapters)."
+        raise ConfigError("raylm adapter merge", "takes one adapter.", remedy)
     result = raylm.merge_adapter(options.adapter, options.output, base=options.base, dtype=options.dtype)
     if options.json:
         print(json.dumps(dataclasses.asdict(result)))

@@ -26,7 +26,7 @@ from raylm.config.base import (
     wrap_single_item,
 )
 from raylm.config.deepspeed import derive_deepspeed_settings, forget_replaced_json
-from raylm.config.migration import refuse_other_tool
+from raylm.config.migration import refuse_cluster_file, refuse_other_tool
 from raylm.config.names import (
     find_field,
     find_section,
@@ -41,6 +41,8 @@ from raylm.storage.urls import hide_secrets, to_local_path
 Overrides = Sequence[str] | Mapping[str, Any]
 DATA_FILE = re.compile(r"\.(jsonl?|csv|tsv|ndjson|parquet|arrow|xls[xm]?|txt|md)(\.(gz|zst|bz2))?$")
 _COMMA_LIST = re.compile(r"[\w./-]+(, ?[\w./-]+)+")
+_ONE_MODEL = ("model", "against", "adapter", "adapters")
+"""Settings that users may expect to add up, as `data` does, but that take one value."""
 
 
 def load_config(
@@ -71,6 +73,7 @@ def load_config(
     if is_yaml_file(source):
         where = os.fspath(source)
         settings = read_yaml(to_local_path(where))
+        refuse_cluster_file(settings, where)
     elif isinstance(source, str | os.PathLike):
         overrides = (_name_first_argument(config_class, os.fspath(source), overrides), *overrides)
     elif isinstance(source, BaseModel):
@@ -248,10 +251,17 @@ def _add_up(config_class: type[BaseConfig], changes: Sequence[Mapping[str, Any]]
     for change in changes:
         for key, value in flatten_sections(config_class, change).items():
             earlier = _get_nested(tree, key)
+            _refuse_second_model(key, earlier, value)
             field = find_field(config_class, key)
             totals.append({key: _combine(field, earlier, value) if field and earlier and value else value})
             _merge(tree, totals[-1], config_class)
     return totals
+
+
+def _refuse_second_model(key: str, earlier: object, later: object) -> None:
+    if key.rpartition(".")[2] in _ONE_MODEL and isinstance(earlier, str) and later not in (None, "none", earlier):
+        how = " To use both, see docs/exports.md#combine-two-adapters." if "adapter" in key else ""
+        raise ConfigError(key, "is set twice, but takes one value.", f"Remove one of them.{how}")
 
 
 def _combine(field: FieldInfo, earlier: object, later: object) -> object:

@@ -85,6 +85,62 @@ def test_only_lists_and_mappings_add_up(command: str, words: str, meaning: str) 
     assert load(f"{command} {words}").model_dump() == load(f"{command} {meaning}").model_dump()
 
 
+@pytest.mark.parametrize(
+    ("command", "key"),
+    [
+        ("chat M", "adapter"),
+        ("generate M data=f", "adapter"),
+        ("evaluate M", "adapter"),
+        ("evaluate M", "against"),
+        ("evaluate M", "judge.model"),
+        ("serve M", "adapter"),
+        ("deploy M", "adapters"),
+        ("serve", "model"),
+        ("train M data=f method=lora", "lora.adapter"),
+    ],
+)
+def test_a_second_model_or_adapter_is_refused(command: str, key: str) -> None:
+    with pytest.raises(ConfigError) as error:
+        load(f"{command} --{key} sums --{key} shop")
+    assert error.value.where == key
+    expected = load(f"{command} {key}=shop")
+    assert load(f"{command} {key}=shop {key}=shop") == expected
+    assert load(f"{command} {key}=sums {key}=null {key}=shop") == expected
+
+
+def test_a_command_line_replaces_a_files_adapter(tmp_path: Path) -> None:
+    file = tmp_path / "c.yaml"
+    file.write_text("{model: M, adapter: sums}")
+    assert load(f"chat {file} adapter=shop").adapter == "shop"
+
+
+@pytest.mark.parametrize("command", ["serve", "deploy", "chat", "generate", "evaluate", "train", "sweep"])
+def test_a_file_for_another_program_leads_to_that_program(command: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(Path(__file__).parents[2])
+    programs = {
+        "serve/chat.yaml": "serve deploy",
+        "cluster/kuberay/serve.yaml": "kubectl apply -f",
+        "cluster/ray_up/onprem.yaml": "ray up",
+    }
+    for file, program in programs.items():
+        with pytest.raises(ConfigError) as error:
+            load(f"{command} {file}")
+        assert error.value.where == file
+        assert f"`{program} {file}`" in error.value.remedy
+        assert "\n" not in str(error.value)
+
+
+@pytest.mark.parametrize(
+    "text", ["{model: M, engine_kwargs: {seed: 1}}", "models: [{model: M, engine_kwargs: {seed: 1}}]"]
+)
+def test_ray_serves_engine_kwargs_lead_to_engine(text: str, tmp_path: Path) -> None:
+    file = tmp_path / "c.yaml"
+    file.write_text(text)
+    with pytest.raises(ConfigError) as error:
+        load(f"serve {file}")
+    assert [fault.remedy for fault in error.value.faults] == ["Did you mean engine?"]
+
+
 def test_a_command_line_replaces_a_files_list(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     Path("c.yaml").write_text("{model: M, data: [old]}")
@@ -129,7 +185,19 @@ def test_an_empty_setting_is_refused(line: str, where: str) -> None:
     assert load("serve M api_key_file=null").api_key_file is None
 
 
-@pytest.mark.parametrize("line", ["export R --push ''", "sweep resume=", "report ''", "export R --gguf a --gguf b"])
+@pytest.mark.parametrize(
+    "line",
+    [
+        "export R --push ''",
+        "sweep resume=",
+        "report ''",
+        "export R --gguf a --gguf b",
+        "export R --step 1 --step 2",
+        "explain R --step 1 --step 2",
+        "runs --of a --of b",
+        "adapter merge a --output m --base b --base c",
+    ],
+)
 def test_an_option_that_would_be_dropped_is_refused(line: str) -> None:
     with pytest.raises(SystemExit) as end:
         parse(shlex.split(line))
@@ -215,6 +283,7 @@ def test_the_judge_has_its_own_settings() -> None:
         ("train M data=f --dry-run", "use raylm plan"),
         ("train M data=f split=test", "It belongs to a dataset"),
         ("train M data=f --use_lisa 1", "In raylm: training.method=lisa."),
+        ("adapter merge a b --output m", "--base"),
         ("train M data=f -x", "-x: is not an option."),
         ("generate M data=f limit=3", "Did you mean max_rows? If it's a prompt, put -- before it."),
         ("serve M --swap-space 4", "If it's a vLLM option, write engine.swap_space="),
@@ -241,6 +310,8 @@ def test_mistakes_get_a_remedy(line: str, message: str, capsys: pytest.CaptureFi
         ("evaluate M", "limit", "3", "max_rows"),
         ("generate M data=f", "max_new_tokens", "3", "max_tokens"),
         ("serve M", "prot", "8080", "port"),
+        ("serve M", "engine_kwargs.max_model_len", "{}", "engine"),
+        ("generate M data=f", "engine_kwargs", "{}", "engine"),
     ],
 )
 def test_a_suggested_name_works(command: str, name: str, value: str, key: str) -> None:

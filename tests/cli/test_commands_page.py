@@ -30,7 +30,7 @@ Commands with [settings](configuration.md) all read them the same way:
   `tasks=piqa,gsm8k`. Any list takes a single value, as in `report_to=wandb`.
 - An empty value is an error, so write `null` to unset something.
 - Repeated lists and mappings add up, as in `--data a.jsonl --data b.jsonl`, and together replace a YAML file's value.
-  For other settings, the last value wins.
+  A second `adapter`, `against` or model to run is an error. For other settings, the last value wins.
 - In stop strings and tokens, an uppercase marker such as `[END]` is text. `stop='\\n'` stops at a line break.
 - Words after `--` are never settings, which helps if a prompt looks like one.
 
@@ -72,7 +72,8 @@ def format_row(action: argparse.Action) -> str:
 
 
 def format_command(command: argparse.ArgumentParser) -> list[str]:
-    actions = [action for action in command._actions if action.dest not in ("help", "json", "verbose")]
+    shown = [action for action in command._actions if action.help != argparse.SUPPRESS]
+    actions = [action for action in shown if action.dest not in ("help", "json", "verbose")]
     required = [action for action in actions if action.required or not action.option_strings]
     usage = [command.prog, *map(format_argument, required), *(["[OPTIONS]"] if required != actions else [])]
     rows = list(map(format_row, actions))

@@ -61,6 +61,29 @@ def test_the_merged_model_is_the_live_one_whatever_rows_the_base_has(tmp_path: P
     assert get_new_token_ids(merged.config) == range(last - 2, last + 1)
 
 
+def test_two_adapters_add_up_when_merged_in_turn(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Follows docs/exports.md#combine-two-adapters."""
+    monkeypatch.chdir(tmp_path)
+    base = str(build_tiny_model(tmp_path / "base"))
+    for name, rank in (("sums", 8), ("shop", 4)):
+        model = load_model(ModelConfig(path=base), torch.device("cpu"))
+        adapted = add_lora(model, LoraConfig(rank=rank), seed=rank)
+        for parameter in adapted.parameters():
+            if parameter.requires_grad:
+                torch.nn.init.normal_(parameter, std=0.2)
+        export_adapter(adapted, load_tokenizer(base), tmp_path / name)
+    raylm.merge_adapter("sums", "first")
+    shutil.copytree("shop", "copy")
+    Path("copy/base_weights.json").unlink()
+    raylm.merge_adapter("copy", "both", base="first")
+
+    both = peft.PeftModel.from_pretrained(AutoModelForCausalLM.from_pretrained(base), "sums", adapter_name="sums")
+    both.load_adapter("shop", adapter_name="shop")
+    both.base_model.set_adapter(["sums", "shop"])
+    merged = AutoModelForCausalLM.from_pretrained("both")
+    torch.testing.assert_close(_logits(merged, 40), _logits(both, 40), rtol=1e-3, atol=1e-3)
+
+
 @pytest.mark.parametrize("tied", [True, False])
 def test_an_adapter_that_saved_whole_matrices_merges_too(tmp_path: Path, tied: bool) -> None:
     """Other tools save full matrices. Tied matrices that were trained separately."""

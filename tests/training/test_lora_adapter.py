@@ -107,14 +107,14 @@ def test_settings_come_from_the_adapter(tiny_model_dir: Path, adapter: Path, tmp
         ("lora.alpha=8", r"lora\.alpha: 8.0 conflicts with"),
         ("lora.target_modules=[q_proj]", r"lora\.target_modules: .* which has \['q_proj', 'up_proj'\]"),
         ("lora.use_dora=true", r"lora\.use_dora: True conflicts with"),
-        ("lora.adapter=/nowhere", r"lora\.adapter=/nowhere: has no adapter_config\.json"),
+        ("lora.adapter=null lora.adapter=/nowhere", r"lora\.adapter=/nowhere: has no adapter_config\.json"),
     ],
 )
 def test_settings_that_contradict_the_adapter_are_refused(
     tiny_model_dir: Path, adapter: Path, tmp_path: Path, override: str, message: str
 ) -> None:
     with pytest.raises(ModelError, match=message):
-        make_paths_absolute(_config(tiny_model_dir, tmp_path, f"lora.adapter={adapter}", override))
+        make_paths_absolute(_config(tiny_model_dir, tmp_path, f"lora.adapter={adapter}", *override.split()))
 
 
 @pytest.mark.parametrize(

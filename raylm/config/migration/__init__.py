@@ -6,6 +6,7 @@ the tables in docs/migrating.md are generated from it.
 """
 
 import re
+import shlex
 from collections.abc import Mapping
 from functools import cache
 from pathlib import Path
@@ -17,8 +18,21 @@ from raylm.errors import ConfigError
 TOOLS = ("Axolotl", "LLaMA-Factory", "TRL", "ms-swift")
 SETTING = re.compile(r"`([a-z]+(?:\.[a-z_]+)+)(?:=([^`]+))?`")
 """Matches a `raylm train` setting in a row's advice: its dotted key and optional value."""
-_ABBREVIATIONS = {"epochs": "`training.num_epochs`", "r": "`lora.rank`"}
+_ABBREVIATIONS = {"epochs": "`training.num_epochs`", "r": "`lora.rank`", "engine_kwargs": "`rollout.engine`"}
 """Frequent names that are not keys of any of the tools."""
+_CLUSTER_FILES = {
+    "applications": ("Ray Serve config", "serve deploy"),
+    "apiVersion": ("Kubernetes manifest", "kubectl apply -f"),
+    "head_start_ray_commands": ("Ray cluster config", "ray up"),
+}
+"""A key that gives away another program's file -> the kind of file, and the command that reads it."""
+
+
+def refuse_cluster_file(tree: Mapping[str, object], path: str) -> None:
+    """Raises ConfigError if a YAML file is meant for Ray's own commands or for Kubernetes."""
+    for key, (kind, command) in _CLUSTER_FILES.items():
+        if key in tree:
+            raise ConfigError(path, f"is a {kind}, not raylm's settings.", f"Run `{command} {shlex.quote(path)}`.")
 
 
 def refuse_other_tool(tree: Mapping[str, object], where: str) -> None:

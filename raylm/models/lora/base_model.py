@@ -66,5 +66,5 @@ def check_adapter_base(adapter: AnyPath, base: BaseSample, where: str) -> None:
         if any(abs(old - new) > _RELATIVE_ERROR * abs(old) + _ABSOLUTE_ERROR for old, new in pairs):
             original = read_json(adapter / "adapter_config.json").get("base_model_name_or_path")
             problem = f"was trained on a model other than {base.model}: {name} differs."
-            remedy = f"Use {original} as it was during training. To apply it anyway, delete the adapter's {BASE_FILE}."
-            raise ModelError(where, problem, remedy)
+            anyway = f"To apply it anyway, make a copy and delete the adapter's {BASE_FILE} there."
+            raise ModelError(where, problem, f"Use {original} as it was during training. {anyway}")
