@@ -55,8 +55,8 @@ class Deployment(ReadableResult):
     """Name of the Serve application."""
     url: str
     """`http://HOST:PORT`, followed by the route prefix if it is not /. OpenAI clients use `url + "/v1"`."""
-    models: list[list[str]]
-    """Names of each model: `name` first, then the aliases. Empty if they cannot be read."""
+    models: list[str]
+    """Each model's name, followed by its aliases. Empty if they cannot be read."""
     status: str
     """Serve's status of the application: RUNNING, DEPLOYING, UNHEALTHY, …"""
     replicas: dict[str, int]
@@ -255,7 +255,7 @@ def _describe_running(app_name: str) -> Deployment:
     return Deployment(
         app_name=app_name,
         url=proxy.make_url(list_route_prefixes().get(app_name) or "/"),
-        models=[list(model.names) for model in running.models] if running else [],
+        models=[name for model in running.models for name in model.names] if running else [],
         status=str(application.status.value),
         replicas={
             name: sum(count for state, count in deployment.replica_states.items() if state == "RUNNING")

@@ -82,7 +82,7 @@ def test_an_application_started_by_serve_keeps_its_key(url: str, served_model_di
     )
     with pytest.raises(ServingError, match=r"(?s)its API keys.*the model other") as refusal:
         deploy_app(ServeConfig(model=model, name="m", start_timeout_s=1))
-    assert list_deployments()[0].models == [["m"], ["other"]]
+    assert list_deployments()[0].models == ["m", "other"]
     plan_deployment(
         load_config(ServeConfig, model, ["name=m", *shlex.split(str(refusal.value).rpartition("add: ")[2])])
     )
@@ -210,7 +210,7 @@ def test_a_command_names_the_application_of_another_team_and_leaves_it(
     assert _is_replaced(running, owner)
     assert main(["deploy", "--status", "--json"]) == 0
     [listed] = json.loads(capsys.readouterr().out)["applications"]
-    assert (listed["app_name"], listed["url"], listed["models"]) == ("support", f"{url}/a", [["lisa"]])
+    assert (listed["app_name"], listed["url"], listed["models"]) == ("support", f"{url}/a", ["lisa"])
 
 
 def test_each_part_of_a_running_plan_comes_from_the_deployment_that_has_it(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -112,7 +112,7 @@ def support(ray_cluster: Any, models: dict[str, Path], tmp_path_factory: pytest.
     app.key_file.write_text("key-of-support")
     try:
         deployed = app.deploy(models["one"])
-        assert (deployed.url, deployed.models, deployed.replicas) == (app.url, [["support"]], {"engine": 1})
+        assert (deployed.url, deployed.models, deployed.replicas) == (app.url, ["support"], {"engine": 1})
         yield app
     finally:
         for name in list_applications():
