@@ -6,12 +6,12 @@ resumed from the command line. Sampling still uses Tune's own distributions.
 
 import math
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Annotated, Any, Literal, Self
+from typing import TYPE_CHECKING, Annotated, Any, Literal, Self, TypeGuard
 
 from pydantic import AfterValidator, BeforeValidator, Field, model_validator
 
-from raylm.config.base import BaseConfig, ValueT, name_objects
-from raylm.config.names import flatten_sections, qualify_name
+from raylm.config.base import BaseConfig, ValueT, collect_types, name_objects
+from raylm.config.names import find_field, flatten_sections, qualify_name
 from raylm.config.train import TrainConfig
 
 if TYPE_CHECKING:
@@ -254,8 +254,8 @@ def _translate_distribution(domain: "Domain") -> dict[str, Any]:
 
 
 def _list_alternatives(value: Any) -> list[Any]:
-    """Accepts a single dimension in place of a list, and `suggested` or a distribution of Ray Tune in place of a
-    mapping."""
+    """Accepts a single dimension in place of a list, and `suggested`, a list of values or a distribution of Ray Tune in
+    place of a mapping."""
     if "Domain" in list_tune_classes(value):
         return [_translate_distribution(value)]
     members = list(value) if isinstance(value, list | tuple) else [value]
@@ -263,6 +263,8 @@ def _list_alternatives(value: Any) -> list[Any]:
         raise ValueError(
             "a list cannot contain Ray Tune distributions. Use a single distribution, such as a tune.choice of lists"
         )
+    if _lists_values(value):
+        return [{"choice": members}]
     dimensions = [{"suggested": True} if member == "suggested" else member for member in members]
     for dimension in dimensions:
         if not isinstance(dimension, dict | DimensionConfig):
@@ -272,9 +274,26 @@ def _list_alternatives(value: Any) -> list[Any]:
     return dimensions
 
 
+def _lists_values(value: object) -> TypeGuard[list[Any]]:
+    """Tells the values to try from a list of alternative dimensions."""
+    if not isinstance(value, list):
+        return False
+    return not any(isinstance(item, dict | DimensionConfig) or item == "suggested" for item in value)
+
+
+def _check_unambiguous(key: str, values: list[Any]) -> None:
+    """Raises ValueError if the values to try could also be meant as one value, as with `lora.target_modules`."""
+    field = find_field(TrainConfig, key) or find_field(TrainConfig, key.rpartition(".")[0])  # or a mapping's entry
+    may_be_list = field and collect_types(field.annotation) & {list, tuple, Any}
+    if may_be_list and values and not any(isinstance(item, list) for item in values):
+        raise ValueError(f"{key} may be a list. To try each item, write {{choice: {values}}}. To use all, [{values}]")
+
+
 def _find_first_choice(dimension: object) -> object:
     """Returns a value of a dimension that lists them, which shows whether `optimizer` means a section or its name."""
-    if isinstance(dimension, list) and dimension:  # alternatives
+    if _lists_values(dimension):
+        return next(iter(dimension), None)
+    if isinstance(dimension, list):  # alternatives
         dimension = dimension[0]
     choices = getattr(dimension, "categories", None)
     if isinstance(dimension, dict):
@@ -288,8 +307,11 @@ def _flatten_space(space: ValueT) -> ValueT | dict[str, Any]:
     if not isinstance(space, dict):
         return space
     flat: dict[str, Any] = {}
-    named = {qualify_name(TrainConfig, str(name), _find_first_choice(value)): value for name, value in space.items()}
+    entries = convert_to_builtins(space).items()
+    named = {qualify_name(TrainConfig, str(name), _find_first_choice(value)): value for name, value in entries}
     for key, value in flatten_sections(TrainConfig, named).items():
+        if _lists_values(value):
+            _check_unambiguous(key, value)
         if key.endswith(".grid_search"):
             flat[key.removesuffix(".grid_search")] = {"choice": value}
         elif isinstance(value, dict) and value.keys() == {"grid_search"}:

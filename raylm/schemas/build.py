@@ -41,7 +41,8 @@ def build_schemas() -> dict[str, JsonSchemaValue]:
 
 def _accept_one_dimension(dimensions: JsonSchemaValue) -> list[JsonSchemaValue]:
     dimension = {"anyOf": [dimensions["items"], _SUGGESTED]}
-    return [dimension, {**dimensions, "items": dimension}]
+    values = {**dimensions, "items": {"not": {"anyOf": [{"type": "object"}, _SUGGESTED]}}}
+    return [dimension, {**dimensions, "items": dimension}, values]
 
 
 def _accept_one_item(setting: JsonSchemaValue) -> list[JsonSchemaValue]:

@@ -104,6 +104,7 @@ CASES = [
     ("train", RUN + "metrics: {report_to: wandb, tags: a}", "wandb", "wand"),
     ("train", SHORT + "report_to: none", "none", "non"),
     ("train", RUN + "lora: {target_modules: q_proj, trainable_token_indices: 7}", "7", "x"),
+    ("sweep", SWEEP + "space: {learning_rate: [1.0e-3, 1.0e-2]}", "1.0e-2", "suggested"),
     ("sweep", SWEEP + "space: {lora.rank: {choice: 4}}", "choice", "integers"),
     ("sweep", SWEEP + "space: {lora.rank: {choice: [4, 8]}}\nsearch: optuna", "optuna", "optima"),
     ("sweep", SWEEP + "space: {optimizer: {learning_rate: suggested}}", "suggested", "0.1"),

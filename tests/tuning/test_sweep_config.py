@@ -1,5 +1,6 @@
 """Valid and invalid configurations of a sweep."""
 
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -29,6 +30,26 @@ def test_short_and_nested_forms_are_equivalent() -> None:
     assert flat.space["optimizer.learning_rate"][0].kind == "loguniform"
     suggested = load_config(SweepConfig, GOOD, {"space.optimizer.learning_rate": "suggested"})
     assert suggested.space["optimizer.learning_rate"][0].suggested
+
+
+@pytest.mark.parametrize(
+    ("name", "text", "key", "values"),
+    [
+        ("learning_rate", "[1.0e-3, 1.0e-2]", "optimizer.learning_rate", (1e-3, 1e-2)),
+        ("optimizer", "[adamw, lion]", "optimizer.name", ("adamw", "lion")),
+        ("schedule", "{warmup_steps: [2, 4]}", "schedule.warmup_steps", (2, 4)),
+        ("target_modules", "[[q, v], all-linear]", "lora.target_modules", (["q", "v"], "all-linear")),
+    ],
+)
+def test_a_plain_list_has_the_values_to_try(name: str, text: str, key: str, values: Any, tmp_path: Path) -> None:
+    file = tmp_path / "sweep.yaml"
+    file.write_text(f"search: grid\nspace:\n  {name}: {text}")
+    for config in (
+        load_config(SweepConfig, file),
+        load_config(SweepConfig, None, ["search=grid", f"space.{name}={text}"]),
+        load_config(SweepConfig, {"search": "grid", "space": {name: yaml.safe_load(text)}}),
+    ):
+        assert config.space == {key: (DimensionConfig(choice=values),)}
 
 
 def test_a_written_configuration_can_be_loaded_again() -> None:
@@ -72,7 +93,12 @@ def test_a_mapping_in_set_is_one_value() -> None:
             {"space": {"optimizer": {"learning_rate": {"choice": [1], "wenn": {}}}}},
             "unknown key space.optimizer.learning_rate.wenn. Did you mean when",
         ),
-        ({"space.a": [1e-3, 1e-4]}, r"space.a: 0.001 is not a dimension. Write {choice: \[0.001, 0.0001\]}, or one of"),
+        ({"space.a": [1e-3, {"uniform": [0, 1]}]}, "space.a: 0.001 is not a dimension"),
+        ({"space.a": [1e-3, "suggested"]}, "space.a: 0.001 is not a dimension"),
+        ({"space": {"optimizer.options.betas": [0.9, 0.99]}}, r"optimizer.options.betas .*\[\[0.9, 0.99\]\]"),
+        ({"space.a": []}, "choice has no values"),
+        ({"space.target_modules": ["q", "v"]}, r"lora.target_modules .*{choice: \['q', 'v'\]}.*\[\['q', 'v'\]\]"),
+        ({"space.cluster.num_workers": (1, 2)}, r"cluster.num_workers .*\[\[1, 2\]\]"),
         ({"space.a": 7}, r"space.a: 7 is not a dimension. Write {choice: \[7\]}, or one of uniform"),
         ({"space.a": {"choice": {"adamw", "lion"}}}, "space.a.choice: needs a list"),
         ({"space.a": {"loguniform": [1, 2, 3]}}, r"space.a.loguniform: needs \[low, high\], not \[1, 2, 3\]"),
@@ -89,10 +115,6 @@ def test_a_mapping_in_set_is_one_value() -> None:
         (
             {"max_concurrent_trials": "max"},
             "max_concurrent_trials='max' is not valid: .* valid integer.*, or input should be 'auto'",
-        ),
-        (
-            {"space": {"schedule": {"warmup_steps": [2, 4]}}},
-            r"space.schedule.warmup_steps: 2 is not a dimension. Write {choice: \[2, 4\]}",
         ),
         ({"bugdet": 1}, "unknown key bugdet. Did you mean budget"),
         ({"space.a": {"choice": [1], "uniform": [1, 2]}}, "set exactly one of choice, uniform"),
