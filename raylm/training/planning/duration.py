@@ -58,7 +58,7 @@ def estimate_duration(flops: float, device: torch.device, *, precision: str, wor
     if device.type == "cpu":
         low, high = _CPU_BF16_UTILIZATION if precision == "bf16" and has_native_bf16(device) else _CPU_UTILIZATION
         peak = measure_peak_flops(precision, device)
-        hardware = "this CPU, with nothing else running"
+        hardware = "this CPU, measured just now"
     else:
         low, high = _GPU_UTILIZATION
         has_gpu = torch.cuda.is_available()

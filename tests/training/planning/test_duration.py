@@ -28,6 +28,7 @@ def test_without_a_measurement_the_plan_shows_a_range_and_how_to_measure(model: 
     plan = raylm.plan(settings, ["data.max_seq_len=256"])
     assert 0 < plan.duration.min_s < plan.duration.max_s
     assert f"assumes {plan.duration.assumption}" in str(plan)
+    assert "measured just now" in plan.duration.assumption
     assert "--tokens-per-second" in str(plan)
 
 
