@@ -2,10 +2,14 @@
 
 from contextlib import suppress
 from dataclasses import dataclass
+from pathlib import Path
 
-from pydantic import BaseModel, ValidationError
+from pydantic import AliasPath, BaseModel, Field, ValidationError
 
-from raylm.runs.run_dir import RunDir
+from raylm.config.load import read_yaml
+from raylm.config.objective import OBJECTIVES, PAIRS, SUPERVISED
+from raylm.errors import ConfigError
+from raylm.runs.run_dir import CONFIG_FILE, EVAL_SUMMARY_FILE, HELD_OUT_FILE, RunDir
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,8 +42,25 @@ class RunEvaluation(BaseModel):
     """The full report's folder, relative to the run so that both can move together. Empty for a run in a bucket."""
 
 
+class _StoredObjective(BaseModel):
+    name: str = Field(default="sft", validation_alias=AliasPath("objective", "name"))
+
+
 def read_run_evaluation(run: RunDir) -> RunEvaluation | None:
     """Returns a run's latest evaluation, or None if it has none that this version can read."""
     with suppress(FileNotFoundError, ValidationError):
         return RunEvaluation.model_validate_json(run.evaluation.read_bytes())
     return None
+
+
+def find_evaluation_problem(path: Path) -> str:
+    """Returns why a run can't be evaluated without further settings, or "" if it can."""
+    try:
+        objective = OBJECTIVES[_StoredObjective.model_validate(read_yaml(path / CONFIG_FILE)).name]
+    except (ConfigError, ValidationError, KeyError):
+        return f"This run's {CONFIG_FILE} can't be read"
+    if objective.row_kind not in (SUPERVISED, PAIRS):
+        return "Only supervised and preference runs can be evaluated here"
+    if not any((path / name).is_file() for name in (HELD_OUT_FILE, EVAL_SUMMARY_FILE)):
+        return "This run has no validation set"
+    return ""

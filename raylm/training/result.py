@@ -11,6 +11,7 @@ from raylm.models.files.download import MODEL_CONFIGS
 from raylm.models.files.export_record import RECORD_FILE, read_record
 from raylm.models.files.folder import has_score_head, read_json
 from raylm.reports.outcome import describe_outcome
+from raylm.reports.run_evaluation import find_evaluation_problem
 from raylm.reports.run_report import sum_phase_seconds, write_run_report
 from raylm.runs.attempts import find_first_comparable_step, read_attempts
 from raylm.runs.checkpoints.layout import list_checkpoints, read_meta, select_best_checkpoint
@@ -84,6 +85,8 @@ class TrainResult(ReadableResult):
     """For `--json`: 2 after Ctrl-C, 15 after SIGTERM, or None. `raylm.train` raises instead of returning these."""
     best_step: int | None = None
     """Step of the best checkpoint by `checkpoint.metric`, or None if the last step has no score to compare with."""
+    can_evaluate: bool = False
+    """Whether the run has a validation set that `raylm.evaluate` can score without further settings."""
 
     def __fspath__(self) -> str:
         """Lets the result stand for its run, as in `raylm.chat(result, "Hello")`."""
@@ -112,6 +115,9 @@ class TrainResult(ReadableResult):
             if self.exported_step != self.steps:
                 rows.append(("exported step", f"{self.exported_step} of {self.steps}: the best (checkpoint.metric)"))
             rows.append(("try it", self._suggest_use(folder, for_shell)))
+        if self.export_dir and self.can_evaluate:
+            command = shlex.join(["raylm", "evaluate", folder])
+            rows.append(("evaluate it", command if for_shell else f'raylm.evaluate("{folder}")'))
         if self.best_step not in (None, self.steps, self.exported_step):
             command = shlex.join(["raylm", "export", folder, "--step", "best"])
             call = f'raylm.export("{folder}", "best")'
@@ -221,4 +227,5 @@ def _read_result(run: RunDir) -> TrainResult:
         outcome=outcome,
         output=format_output(attempts[-1].settings),
         is_reward_model=bool(export and has_score_head(read_json(export / "config.json").get("architectures"))),
+        can_evaluate=not find_evaluation_problem(run.path),
     )

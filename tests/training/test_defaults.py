@@ -1,11 +1,14 @@
 """Runs that set little more than a model and a dataset."""
 
+import re
+import shlex
 from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 import raylm
+from raylm.cli import main
 from raylm.config.load import dump_yaml, load_config
 from raylm.config.train import TrainConfig
 from raylm.optim.schedules import count_warmup_steps
@@ -49,6 +52,17 @@ def test_a_default_run_keeps_its_best_step_and_its_file_extends_it(tiny_model_di
     assert full.optimizer.learning_rate == 5e-5
     (tmp_path / "config.yaml").write_text(dump_yaml(full))
     assert compare_runs([run, tmp_path])["optimizer.learning_rate"] == [1e-3, 5e-5]
+
+
+@pytest.mark.parametrize(("setting", "is_suggested"), [("eval_ratio=0.1", True), ("eval_ratio=0", False)])
+def test_the_summary_suggests_an_evaluation_that_works(
+    setting: str, is_suggested: bool, tiny_model_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    result = in_process.train(load(tiny_model_dir, tmp_path / "my runs", setting, "max_steps=1", "report_to=[]"))
+    commands = re.findall(r"raylm (evaluate .*)", result.summarize(for_shell=True))
+    assert [main(shlex.split(command)) for command in commands] == ([0] if is_suggested else [])
+    assert ('raylm.evaluate("my runs/run")' in str(result)) == is_suggested
 
 
 @pytest.mark.parametrize(

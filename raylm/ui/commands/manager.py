@@ -4,14 +4,11 @@ import threading
 from dataclasses import dataclass
 from pathlib import Path
 
-from pydantic import AliasPath, BaseModel, Field, ValidationError
-
-from raylm.config.load import read_yaml
-from raylm.config.objective import OBJECTIVES, PAIRS, SUPERVISED
 from raylm.config.ui import UiConfig
-from raylm.errors import ConfigError, RunDirError
+from raylm.errors import RunDirError
+from raylm.reports.run_evaluation import find_evaluation_problem
 from raylm.runs.checkpoints.layout import list_checkpoint_folders
-from raylm.runs.run_dir import CONFIG_FILE, EVAL_SUMMARY_FILE, HELD_OUT_FILE, MARKER, RunDir
+from raylm.runs.run_dir import MARKER, RunDir
 from raylm.storage.locks import is_locked
 from raylm.ui.commands.process import RunCommand
 from raylm.ui.commands.spec import (
@@ -32,10 +29,6 @@ class RunActions:
     can_export: bool
     export_lag: str
     evaluation_problem: str
-
-
-class _StoredObjective(BaseModel):
-    name: str = Field(default="sft", validation_alias=AliasPath("objective", "name"))
 
 
 class CommandManager:
@@ -121,18 +114,5 @@ class CommandManager:
             has_export=read_export_time(run) is not None,
             can_export=bool(list_checkpoint_folders(run.checkpoints)) and not is_locked(path / MARKER),
             export_lag=describe_export_lag(run),
-            evaluation_problem=_find_evaluation_problem(path),
+            evaluation_problem=find_evaluation_problem(path),
         )
-
-
-def _find_evaluation_problem(path: Path) -> str:
-    """Returns why the Evaluate button can't score a run, or "" if it can."""
-    try:
-        objective = OBJECTIVES[_StoredObjective.model_validate(read_yaml(path / CONFIG_FILE)).name]
-    except (ConfigError, ValidationError, KeyError):
-        return f"This run's {CONFIG_FILE} can't be read"
-    if objective.row_kind not in (SUPERVISED, PAIRS):
-        return "Only supervised and preference runs can be evaluated here"
-    if not any((path / name).is_file() for name in (HELD_OUT_FILE, EVAL_SUMMARY_FILE)):
-        return "This run has no validation set"
-    return ""
