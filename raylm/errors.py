@@ -4,7 +4,7 @@ Each one says where the problem is, what's wrong and what to do. Any other excep
 traceback. Arguments are passed to `Exception` unchanged so that errors can be pickled from Ray workers to the driver.
 """
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
 _MAX_NAMES = 20
@@ -124,6 +124,13 @@ class UnscoredError(ConfigError):
 
 class DataError(RaylmError):
     """A dataset file or row can't be used."""
+
+
+class ColumnsError(DataError):
+    """A dataset needs a column mapping."""
+
+    columns: Mapping[str, str | tuple[str, ...]] = {}
+    """The `columns` setting that the remedy suggests. May be empty."""
 
 
 class LateDataError(DataError):

@@ -67,6 +67,7 @@ def _open_data(options: Namespace) -> "tuple[TrainConfig, FileDataset]":
         first = None
     config, dataset = resolve_data(load_config(TrainConfig, first, overrides))
     dataset.log_layouts()
+    dataset.check_columns(config.objective.spec.row_kind)
     return config, dataset
 
 
@@ -86,15 +87,12 @@ def _preview(options: Namespace) -> None:
 def _print_rows(rows: "list[PreviewRow]", max_seq_len: int) -> None:
     from raylm.data.inspection.preview import mark_trained
 
-    previous_problem = ""
     for row in rows:
         counts = f"{len(row.tokens)} tokens, {sum(loss for _, _, loss in row.tokens)} used in the loss"
         limit = f", before max_seq_len={max_seq_len} is applied" if len(row.tokens) > max_seq_len else ""
         print(f"{row.where}  {counts}{limit}")
-        problem = "the same problem" if row.problem == previous_problem else row.problem
         marked = mark_trained([text for _, text, _ in row.tokens], [loss for _, _, loss in row.tokens])
-        print(f"rejected: {problem}" if row.problem else marked)
-        previous_problem = row.problem
+        print(f"rejected: {row.problem}" if row.problem else marked)
         unused, notes = split_sentences(row.omitted)
         if unused:
             print(f"not used for training: {join_names(unused)}")

@@ -12,10 +12,11 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import pyarrow as pa
 
 from raylm.config.data import DataConfig, SourceConfig
-from raylm.config.objective import ObjectiveConfig
+from raylm.config.objective import PROMPTS, ObjectiveConfig
 from raylm.data.detection.resolve import SourceFile, list_files, log_layouts
 from raylm.data.detection.rows import (
     FileRow,
+    check_columns,
     check_first_rows,
     iterate_file,
     parse_text,
@@ -24,7 +25,7 @@ from raylm.data.detection.rows import (
 )
 from raylm.data.files.readers import RawRow, read_rows
 from raylm.data.formats.parse import ParsedRow
-from raylm.data.prompts import PromptOptions, check_prompt_content
+from raylm.data.prompts import PromptOptions, PromptUse, check_prompt_columns
 from raylm.data.snapshots.folders import reject_incomplete_snapshot
 from raylm.data.tokenization.prompt_reader import PromptReader
 from raylm.data.tokenization.raw_tables import RAW_SCHEMA, build_raw_table, read_files, read_searched_rows
@@ -34,14 +35,17 @@ from raylm.data.tokenization.source import TokenizerSource
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
 
+_OWN_COLUMNS = "`{{path: PATH, columns: {mapping}}}` for this dataset"
+
 
 class _Rules(NamedTuple):
-    """See `list_files`."""
+    """See `list_files` and `SourceFile`."""
 
     for_training: bool = False
     by_line: bool = False
     finds_images: bool = False
     skips_links: bool = False
+    column_syntax: str = ""
 
 
 class Use(Enum):
@@ -56,8 +60,8 @@ class Use(Enum):
     """An evaluation task's rows, whose columns the task names itself."""
     GENERATION = _Rules(by_line=True, finds_images=True)
     SCORING = _Rules(by_line=True)
-    CORPUS = _Rules()
-    CONVERSION = _Rules(finds_images=True, skips_links=True)
+    CORPUS = _Rules(column_syntax=_OWN_COLUMNS)
+    CONVERSION = _Rules(finds_images=True, skips_links=True, column_syntax="`--columns {pairs}`")
 
 
 @dataclass(frozen=True)
@@ -96,11 +100,19 @@ class FileDataset:
         """Logs which columns were chosen, and how text files are read."""
         log_layouts(self.files)
 
+    def check_columns(self, kind: str) -> None:
+        """Raises DataError if the columns match no format or leave content unused. `kind` is a key of ROW_KINDS."""
+        if kind == PROMPTS:
+            use = self.prompts.use if self.prompts else PromptUse(has_rewards=True)  # which might use any column
+            check_prompt_columns(self.files, self.config.role_map, use)
+        else:
+            check_columns(self.files, self.config.role_map, kind)
+
     def check_first_rows(self, objective: ObjectiveConfig) -> None:
         """Raises DataError if the first rows have an unknown format, leave content unused, or don't suit the
         objective."""
-        if self.prompts:
-            check_prompt_content(self.files, self.config.role_map, self.prompts.use)
+        if self.prompts or objective.is_online:
+            self.check_columns(PROMPTS)
         else:
             check_first_rows(self.files, self.config.role_map, objective, on_bad_row=self.config.on_bad_row)
 
@@ -217,4 +229,7 @@ def open_dataset(
         skips_links=rules.skips_links,
     )
     config = config or DataConfig.model_construct(train=tuple(sources))
+    if rules.column_syntax or len(config.train) + len(config.eval) > 1:
+        syntax = rules.column_syntax or f"`{{overrides}}` if all datasets have these columns, or else {_OWN_COLUMNS}"
+        files = [replace(file, column_syntax=syntax) for file in files]
     return FileDataset(tuple(files), config, tuple(sources), setting, model)

@@ -49,7 +49,7 @@ class RowProblem(Exception):
 
 
 class LayoutProblem(RowProblem):
-    """A row whose columns don't match a format. data/detection/advice.py adds how to map them."""
+    """A row whose columns don't match a format. If all rows have one, data/detection/advice.py suggests a mapping."""
 
 
 class UnusedRow(RowProblem):

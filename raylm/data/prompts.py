@@ -7,14 +7,14 @@ Every format in data/formats/parse.py works. Unlike in SFT, the completion is op
 import json
 import logging
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from typing import Any
 
 from pydantic import JsonValue
 
+from raylm.config.objective import PROMPTS
 from raylm.data.column_names import COMPLETION_PARTS, CONTEXT, PROMPT_PARTS, SYSTEM, read_name
-from raylm.data.detection.advice import add_advice, check_content
+from raylm.data.detection.advice import check_content, check_layout
 from raylm.data.detection.resolve import SourceFile, select_sampled_files
 from raylm.data.detection.rows import parse_text
 from raylm.data.files.readers import LINES, RawRow
@@ -130,7 +130,7 @@ class PromptParser:
         system: System prompt for conversations that have none.
         turns: `last` or `all`, the assistant turns to generate.
         accepts_images: Whether messages may have images.
-        file: The file, for its aliases and the advice about `columns` in errors.
+        file: The file, for its aliases and image folder.
         use: How the columns are used.
     """
 
@@ -146,11 +146,7 @@ class PromptParser:
 
     def load(self, text: str) -> dict[str, Any]:
         """Loads a row from JSON and applies `columns`, but no aliases. See `as_row_problem` for errors."""
-        row = load_json(text)
-        try:
-            return rename_columns(row, self.columns)
-        except LayoutProblem as problem:
-            raise add_advice(problem, row, self.file, is_prompt=True) from None
+        return rename_columns(load_json(text), self.columns)
 
     def parse(self, row: Mapping[str, Any], declared_format: str = "") -> ParsedRow:
         """Parses a row returned by `load`.
@@ -171,8 +167,6 @@ class PromptParser:
             else:
                 parsed = parse_prompt_row(renamed, format_name, self.role_map)
                 self._check_prompt_is_read(parsed)
-        except LayoutProblem as problem:
-            raise add_advice(problem, row, self.file, is_prompt=True) from None
         except RowProblem as problem:
             raise name_columns_in(problem, {**own_names, **self.columns}) from None
         if self.file:
@@ -244,30 +238,33 @@ class PromptParser:
             if key not in self.columns or key not in PROMPT_SOURCE_KEYS:
                 continue
             if key == "prompt" or not self.use.uses(key, has_content=True):
-                raise LayoutProblem(f"has {key} in `columns`, but its other columns match a format without {key}.")
+                raise LayoutProblem(f"has a column set as {key}, but its other columns match a format without it.")
 
 
-def check_prompt_content(files: Sequence[SourceFile], role_map: Mapping[str, str], use: PromptUse) -> None:
-    """Raises DataError if the prompts in a file's first rows leave out a content column."""
+def check_prompt_columns(
+    files: Sequence[SourceFile], role_map: Mapping[str, str], use: PromptUse, *, may_leave_content: bool = False
+) -> None:
+    """Raises DataError if a dataset's first rows have no prompts, or if these leave out a content column.
 
-    def parse(raw: RawRow, file: SourceFile) -> ParsedRow | None:
-        parser = PromptParser("auto", file.columns, AUTO, role_map, None, "last", file=file, use=use)
-        with suppress(Exception):  # the problem is reported when the row is used
-            row = parser.load(raw.text or "")
-            if not use.has_rewards or rename_columns(row, {}, file.aliases).get("prompt") is None:
-                return parser.parse(row)
-        return None
+    Args:
+        may_leave_content: Makes the latter a warning.
+    """
 
+    def parse(raw: RawRow, file: SourceFile) -> ParsedRow:
+        parser = PromptParser(file.format, file.columns, AUTO, role_map, None, "last", file=file, use=use)
+        row = parser.load(raw.text or "")
+        parsed = parser.parse(row, raw.format)
+        is_complete = use.has_rewards and rename_columns(row, {}, file.aliases).get("prompt") is not None
+        return replace(parsed, ignored_columns=()) if is_complete else parsed
+
+    check_layout(files, parse, PROMPTS)
     hint = "If only a reward function needs a column, name it as an argument." if use.has_kwargs else ""
-    for file in select_sampled_files(files):
-        check_content(file, parse, use.may_omit, hint)
-
-
-def warn_about_unused_content(files: Sequence[SourceFile], role_map: Mapping[str, str], use: PromptUse) -> None:
-    """Logs the error from `check_prompt_content` as a warning."""
     try:
-        check_prompt_content(files, role_map, use)
+        for file in select_sampled_files(files):
+            check_content(file, parse, PROMPTS, use.may_omit, hint)
     except DataError as error:
+        if not may_leave_content:
+            raise
         logger.warning("%s", error)
 
 

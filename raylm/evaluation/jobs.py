@@ -8,7 +8,7 @@ from typing import Any
 
 from raylm.config.data import DataConfig, EvalSourceConfig
 from raylm.config.evaluation import ANSWER_METRICS, EvaluateConfig, TaskConfig
-from raylm.config.objective import LABELED, PAIRS
+from raylm.config.objective import LABELED, PAIRS, PROMPTS, SUPERVISED
 from raylm.config.rollout import RewardSources, RolloutConfig
 from raylm.data.dataset import FileDataset, Use, open_dataset
 from raylm.data.detection.resolve import SourceFile
@@ -16,7 +16,7 @@ from raylm.data.detection.rows import FileRow
 from raylm.data.duplicates.texts import read_row_text
 from raylm.data.files.readers import format_position
 from raylm.data.problems import BARE_ROWS, ERROR_REASONS
-from raylm.data.prompts import PromptUse, is_trained_bare, warn_about_unused_content
+from raylm.data.prompts import PromptUse, check_prompt_columns, is_trained_bare
 from raylm.data.templates.resolve import AUTO, PLAIN, applies_to_text2text
 from raylm.data.tokenization.source import TokenizerSource
 from raylm.engines.tool_parsers import lacks_chat_template, read_own_template
@@ -135,8 +135,9 @@ def read_dataset_jobs(config: EvaluateConfig, folder: str | None = None, model: 
     use = Use.PROMPTS if has_only_prompts else Use.EXAMPLES
     weights = TokenizerSource(model, model, config.revision) if model else None
     for source in config.data:
-        dataset = open_dataset([source], use, "the data setting", model=weights)
+        dataset = open_dataset([source], use, "the data setting", config=_as_dataset(config, ()).config, model=weights)
         dataset.log_layouts()
+        dataset.check_columns(PROMPTS if has_only_prompts else SUPERVISED)
         files = dataset.files
         source_rows = read_source_rows(files, config.max_rows)
         first = None if config.rewards else _read_first_row(config, files, is_needed=not has_only_prompts)
@@ -174,7 +175,7 @@ def check_jobs(config: EvaluateConfig, jobs: Sequence[Job]) -> None:
         if job.task and job.task.rewards:
             use = _check_task_rewards(job.task.rewards, job.rows[0].row, has_server=config.has_server)
             if job.task.data in config.data:  # the prompt of a declared task names its columns
-                warn_about_unused_content(job.files, config.role_map, use)
+                check_prompt_columns(job.files, config.role_map, use, may_leave_content=True)
     names = [job.name for job in jobs]
     for name in names:
         if names.count(name) > 1:

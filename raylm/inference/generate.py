@@ -22,7 +22,7 @@ from raylm.config.generate import GenerateConfig
 from raylm.data.dataset import Use, open_dataset
 from raylm.data.detection.resolve import SourceFile, check_files_exist
 from raylm.data.files.readers import RawRow, read_rows
-from raylm.data.prompts import NO_REWARDS, warn_about_unused_content
+from raylm.data.prompts import NO_REWARDS, check_prompt_columns
 from raylm.data.tokenization.source import TokenizerSource
 from raylm.engines.vllm_engine import (
     load_rope_overrides,
@@ -153,7 +153,7 @@ def check_generation(config: GenerateConfig) -> CheckedGeneration:
     files = dataset.files
     _check_output_is_no_input(config, files)
     dataset.log_layouts()
-    warn_about_unused_content(files, config.role_map, NO_REWARDS)
+    check_prompt_columns(files, config.role_map, NO_REWARDS, may_leave_content=True)
     located = located.use_prompt(config)
     max_tokens = choose_max_tokens(config.max_tokens, [located], is_dataset=bool(config.data))
     load = _measure_load(config, files, max_tokens)

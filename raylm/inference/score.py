@@ -7,7 +7,7 @@ The models run in Ray Data actors. Each scored batch is appended to a log, so a 
 import math
 import time
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import closing
 from dataclasses import dataclass, field, replace
 from functools import cache
@@ -18,9 +18,11 @@ from pydantic import JsonValue
 
 from raylm.cluster.connection import connect_to_ray
 from raylm.config.data import DataConfig
+from raylm.config.objective import SUPERVISED
 from raylm.config.score import ScoreConfig
 from raylm.config.shared import ModelConfig
 from raylm.data.dataset import Use, open_dataset
+from raylm.data.detection.advice import check_layout
 from raylm.data.detection.resolve import SourceFile, check_files_exist
 from raylm.data.files.readers import RawRow
 from raylm.data.formats.parse import ParsedRow
@@ -99,6 +101,7 @@ def run_scoring(config: ScoreConfig) -> ScoreResult:
     use = _check_model(config)
     config = read_like_run(config, find_record(folder, use.config.revision))
     files = open_dataset(config.data, Use.SCORING, "the data setting").files
+    check_layout(files, lambda raw, file: _parse_row(raw, file, config.role_map)[0], SUPERVISED)
     use = replace(use, config=use.config.model_copy(update={"path": folder}))
     with ResultLog(
         config.output, fingerprint_inference(config, [folder], files), overwrite=config.overwrite
@@ -221,7 +224,7 @@ class ScoreStage:
                 row = {key: value for key, value in row.items() if key not in ("score", "scores")}
                 failed = {"error", "error_kind"} <= row.keys() and row.get("completion", "") is not None
                 row = {key: value for key, value in row.items() if not (failed and key in ("error", "error_kind"))}
-            completions = _parse_generated_row(row) or parse_completions(raw, self._files[file], self._role_map)
+            completions = _parse_row(raw, self._files[file], self._role_map)
             model = self._load_model()
             sequences = [model.encode(completion, file) for completion in completions]
             if (length := max(map(len, sequences), default=0)) > model.max_seq_len:
@@ -232,6 +235,10 @@ class ScoreStage:
             if not isinstance(row, dict):
                 row = {}
             return row, as_row_problem(error)
+
+
+def _parse_row(raw: RawRow, file: SourceFile, role_map: Mapping[str, str]) -> list[ParsedRow]:
+    return _parse_generated_row(load_json(raw.text or "")) or parse_completions(raw, file, role_map)
 
 
 def _list_completions(row: dict[str, Any]) -> list[dict[str, Any]]:

@@ -78,6 +78,7 @@ def tokenize(
     """
     from raylm.config.data import find_object_type
     from raylm.config.train import TrainConfig
+    from raylm.data.detection.rows import check_columns
     from raylm.data.snapshots.objects import load_with_objects
     from raylm.data.streaming.tokenize_step import add_tokenize_step, save_first_rows, search_rows
     from raylm.training.resolve import resolve_data
@@ -94,6 +95,7 @@ def tokenize(
     with save_first_rows(rows) as file:
         _, first_rows = resolve_data(loaded.with_paths({rows: file}), searched_rows=search_rows(rows))
         first_rows.log_layouts()
+        check_columns([replace(first_rows.files[0], column_syntax="`columns={mapping}`")], first_rows.config.role_map)
         return add_tokenize_step(rows, first_rows.copy_with(model=replace(first_rows.tokenizer_source, text_only=True)))
 
 

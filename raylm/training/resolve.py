@@ -124,9 +124,8 @@ def resolve(
     check_optimizer_use(config)
     for path in filter(None, (config.model.path, config.objective.teacher)):
         locate_model(path, needs_weights=needs_weights)
-    if not config.objective.is_online:
-        train.check_first_rows(config.objective)
-        validation.check_first_rows(config.objective)
+    train.check_first_rows(config.objective)
+    validation.check_first_rows(config.objective)
     config = resolve_learning_rate(pins.pin_models(config))
     config = config.model_copy(update={"schedule": config.schedule.model_copy(update={"name": config.schedule_name})})
     if not config.objective.is_online:  # online lengths need the tokenizer, so `resolve_with_tokenizer` chooses them

@@ -12,13 +12,13 @@ import pytest
 from raylm.config.data import DataConfig
 from raylm.config.load import load_config
 from raylm.data.detection.resolve import list_files
-from raylm.data.detection.rows import check_unused_content
-from raylm.data.prompts import PromptOptions, PromptUse, check_prompt_content
+from raylm.data.detection.rows import check_columns
+from raylm.data.prompts import PromptOptions, PromptUse, check_prompt_columns
 from raylm.data.tokenization.prompt_reader import PromptReader
 from raylm.data.tokenization.raw_tables import read_files
 from raylm.data.tokenization.report import make_table
 from raylm.data.tokenization.row_tokenizer import RowTokenizer
-from raylm.errors import DataError
+from raylm.errors import ColumnsError
 from tests.data.support import TEXT_SOURCE, bot, user
 
 Row = dict[str, Any]
@@ -60,10 +60,10 @@ def train_on(dataset: object, tokenizer: Any, use: PromptUse | None = None) -> l
     files = list_files(section.train)
     reader: Any = RowTokenizer(files, section, TEXT_SOURCE, tokenizer)
     if use:
-        check_prompt_content(files, {}, use)
+        check_prompt_columns(files, {}, use)
         reader = PromptReader(files, section, TEXT_SOURCE, tokenizer, PromptOptions(4096, use))
     else:
-        check_unused_content(files, {})
+        check_columns(files, {})
     blocks = [reader.tokenize(raw) for raw in read_files(range(len(files)), files, section)]
     _, report = make_table(blocks, files, section.train)
     report.check("data.train", on_bad_row="error", max_bad_ratio=0)
@@ -72,7 +72,7 @@ def train_on(dataset: object, tokenizer: Any, use: PromptUse | None = None) -> l
 
 def refuse(path: Path, tokenizer: Any, use: PromptUse | None = None) -> str:
     """Returns the error with which training asks for a file's `columns`."""
-    with pytest.raises(DataError, match=r"columns\.prompt=NAME") as caught:
+    with pytest.raises(ColumnsError) as caught:
         train_on(path, tokenizer, use)
     assert caught.value.where.startswith(f"{path}: ")
     return str(caught.value)

@@ -11,7 +11,7 @@ from ray.exceptions import ActorDiedError
 from transformers import AutoModelForSequenceClassification, AutoTokenizer
 
 import raylm
-from raylm.errors import ModelError
+from raylm.errors import ColumnsError, ModelError
 from raylm.inference.result_log import ResultLog
 from raylm.inference.score import _parse_generated_row
 from tests.data.support import bot, chat, user
@@ -49,6 +49,14 @@ def _expected(folder: Path, *answers: str) -> list[float]:
         with torch.no_grad():
             scores.append(float(model(tokenizer(text, return_tensors="pt").input_ids).logits[0, 0]))
     return scores
+
+
+def test_unknown_columns_stop_the_command(reward_model: Path, tmp_path: Path) -> None:
+    data = tmp_path / "a.csv"
+    data.write_text("ticket,customer_text,agent_text\n17,Where is it?,On its way.\n")
+    with pytest.raises(ColumnsError) as caught:
+        raylm.score({"model": str(reward_model), "data": str(data), "output": str(tmp_path / "scores.jsonl")})
+    assert caught.value.columns == {"prompt": "customer_text", "response": "agent_text"}
 
 
 def test_completions_of_each_format_get_their_scores_and_a_killed_call_resumes(

@@ -97,6 +97,13 @@ def test_unusable_data_fails_at_once_even_if_bad_rows_are_skipped(row: dict[str,
     assert caught.value.where == "dataset" or "Which one?" in caught.value.where
 
 
+def test_unknown_columns_get_a_keyword(tiny_model_dir: Path) -> None:
+    rows = from_rows([{"ticket": 17, "customer_text": "Where is it?", "agent_text": "On its way."}])
+    with pytest.raises(DataError) as caught:
+        raylm.tokenize(rows, tiny_model_dir)
+    assert '`columns={"prompt": "customer_text", "response": "agent_text"}`' in caught.value.remedy
+
+
 @pytest.mark.parametrize(
     ("settings", "where"),
     [({"eval_ratio": 0.1}, "data.eval_ratio"), ({"objective": "dpo"}, "objective"), ({"data": "a.csv"}, "data")],

@@ -1,111 +1,147 @@
-"""Reports rows that match no format or leave content unused, showing the row and how to map its columns."""
+"""Reports a dataset whose columns match no format or leave content unused, and suggests a mapping that works."""
 
 import json
-import reprlib
+import re
+import shlex
 from collections import Counter
-from collections.abc import Callable, Collection, Mapping
-from itertools import islice
+from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from itertools import groupby
 from typing import Any
 
 from raylm.config.objective import LABELED, PAIRS, PROMPTS, SUPERVISED
-from raylm.data.detection.resolve import SourceFile, read_sample
+from raylm.data.detection.columns import list_columns, suggest_columns
+from raylm.data.detection.resolve import (
+    NEUTRAL_KEYS,
+    SourceFile,
+    read_first_raw_rows,
+    read_sample,
+    select_sampled_files,
+)
 from raylm.data.files.readers import RENAME_FILE, TEXT_SUFFIXES, RawRow, format_position
 from raylm.data.formats.content import is_frequent
 from raylm.data.formats.parse import FORMATS, MayOmit, ParsedRow, detect_format, find_content
 from raylm.data.formats.parse_prompts import detect_prompt_format
-from raylm.data.formats.renaming import rename_columns
-from raylm.data.problems import LayoutProblem
-from raylm.data.schema import load_json
-from raylm.errors import DataError, join_names
+from raylm.data.formats.renaming import Columns, get_mapped_columns, rename_columns
+from raylm.data.problems import LayoutProblem, as_utf8
+from raylm.data.schema import load_json, parse_if_json
+from raylm.errors import ColumnsError, DataError, join_names
 from raylm.storage.filesystem import get_suffix
-from raylm.utils.formatting import format_count
 
-COLUMN_SYNTAX = {
-    SUPERVISED: "`columns.prompt=NAME columns.response=NAME`, `columns.messages=NAME` or `columns.text=NAME`",
-    PAIRS: "`columns.prompt=NAME columns.chosen=NAME columns.rejected=NAME`",
-    LABELED: "`columns.prompt=NAME columns.completion=NAME columns.label=NAME`",
-    PROMPTS: "`columns.prompt=NAME`",
+Parse = Callable[[RawRow, SourceFile], ParsedRow]
+"""Parses a row as the command would. See `as_row_problem` for its errors."""
+
+_KEYS = {
+    SUPERVISED: ("prompt", "response"),
+    PAIRS: ("prompt", "chosen", "rejected"),
+    LABELED: ("prompt", "completion", "label"),
+    PROMPTS: ("prompt",),
 }
-"""How to map columns for each kind of row."""
-_ANY_SYNTAX = f"{COLUMN_SYNTAX[SUPERVISED]} (for preference pairs, {COLUMN_SYNTAX[PAIRS]})"
-_MAX_SHOWN_COLUMNS = 30
+_PLAIN_NAME = re.compile(r"(?!(?i:null)$)\w[\w .-]*")
+"""A name that YAML reads as it's written."""
 
 
-def check_content(
-    file: SourceFile,
-    parse: Callable[[RawRow, SourceFile], ParsedRow | None],
-    may_omit: MayOmit | None = None,
-    hint: str = "",
-) -> None:
+def check_layout(files: Sequence[SourceFile], parse: Parse, kind: str) -> None:
+    """Raises DataError if a dataset's columns make all of its sampled rows unusable as `kind`, a key of ROW_KINDS."""
+    for _, dataset in groupby(select_sampled_files(files), lambda file: file.source):
+        if unplaced := _find_unplaced_row(list(dataset), parse):
+            file, raw, problem = unplaced
+            where = format_position(file.path, raw.index, raw.line)
+            if get_suffix(file.path) in TEXT_SUFFIXES:
+                raise DataError(where, problem, f"This file is read as plain text. {RENAME_FILE}")
+            raise _advise(where, problem, file, parse, kind)
+
+
+def check_content(file: SourceFile, parse: Parse, kind: str, may_omit: MayOmit | None = None, hint: str = "") -> None:
     """Checks a file's sample for content that its detected format leaves unused. Later rows only get a warning.
 
     Args:
-        parse: Returns a parsed row, or None to skip it.
         may_omit: Set if the rows are used as prompts.
         hint: More advice for the end of the error.
 
     Raises:
-        DataError: A column with content is unused.
+        ColumnsError: A column with content is unused.
     """
     sample = [raw for raw in read_sample(file) if file.is_guessed(raw.format)]
-    rows = {raw: (row, load_json(raw.text)) for raw in sample if raw.text and (row := parse(raw, file))}
-    counts = _count_unused_content(rows.values(), may_omit)
-    if not counts:
+    rows = {raw: (row, load_json(raw.text)) for raw in sample if raw.text and (row := _try_parse(parse, raw, file))}
+    unused = _find_unused_content(rows.values(), may_omit)
+    if not unused:
         return
-    first = next(raw for raw in rows if counts.keys() & find_content(*rows[raw], may_omit))
+    first = next(raw for raw in rows if set(unused).intersection(find_content(*rows[raw], may_omit)))
     _, instance = rows[first]
     renamed = rename_columns(instance, file.columns, file.aliases)
     format_name = detect_prompt_format(renamed) if may_omit else detect_format(renamed)
-    names = join_names(list(counts))
-    subject = f"the column {names}, which has" if len(counts) == 1 else f"the columns {names}, which have"
-    num_rows = format_count(max(counts.values()), "row")
-    problem = f"the detected format {format_name} does not use {subject} content ({num_rows})."
-    purpose = "the prompt" if may_omit else "training"
+    names = join_names(unused)
+    subject = f"the column {names}, which has" if len(unused) == 1 else f"the columns {names}, which have"
+    problem = f"the detected format {format_name} does not use {subject} content."
     explicit = f"format: {format_name}"
     if format_name in ("text2text", "prompt_completion"):  # naming these would also turn off the chat template
         columns = {key: key for key in FORMATS[format_name].keys if key in renamed}
         explicit = f"columns: {json.dumps({**columns, **file.columns}, ensure_ascii=False)}"
-    ignore = f"If this content is not meant for {purpose}, set `{explicit}` for this dataset."
-    remedy = f"{_explain_mapping(instance, file, is_prompt=bool(may_omit))} {ignore} {hint}".rstrip()
-    raise DataError(format_position(file.path, first.index, first.line), problem, remedy)
+    error = _advise(format_position(file.path, first.index, first.line), problem, file, parse, kind, unused)
+    error.replace_remedy(f"{error.remedy} To ignore that content, set `{explicit}` for this dataset. {hint}".rstrip())
+    raise error
 
 
-def _count_unused_content(
-    rows: Collection[tuple[ParsedRow, Mapping[str, Any]]], may_omit: MayOmit | None
-) -> dict[str, int]:
-    """Returns the number of rows with content for each unused column that often has some."""
+def _find_unplaced_row(files: Sequence[SourceFile], parse: Parse) -> tuple[SourceFile, RawRow, str] | None:
+    """Returns the first row with a LayoutProblem, between its file and its problem. None if any row can be parsed."""
+    first = None
+    for file in files:
+        for raw in read_sample(file) or read_first_raw_rows(file):  # a text file has no sample
+            try:
+                parse(raw, file)
+            except LayoutProblem as problem:
+                first = first or (file, raw, str(problem))
+            except Exception:
+                continue
+            else:
+                return None
+    return first
+
+
+def _try_parse(parse: Parse, raw: RawRow, file: SourceFile) -> ParsedRow | None:
+    with suppress(Exception):  # the problem is reported when the row is used
+        return parse(raw, file)
+    return None
+
+
+def _find_unused_content(rows: Collection[tuple[ParsedRow, Mapping[str, Any]]], may_omit: MayOmit | None) -> list[str]:
+    """Returns the unused columns that often have content."""
     with_value = Counter(name for row, _ in rows for name in row.ignored_columns)
     with_content = Counter(name for row, instance in rows for name in find_content(row, instance, may_omit))
-    return {name: count for name, count in with_content.items() if is_frequent(count, with_value[name])}
+    return [name for name, count in with_content.items() if is_frequent(count, with_value[name])]
 
 
-def add_advice(
-    problem: LayoutProblem, row: Mapping[str, Any], file: SourceFile | None, *, is_prompt: bool = False
-) -> LayoutProblem:
-    """Adds the row and the `columns` syntax to a problem. Set `is_prompt` if rows don't need a completion."""
-    return LayoutProblem(problem.problem, _explain_mapping(row, file, is_prompt=is_prompt))
+def _advise(
+    where: str, problem: str, file: SourceFile, parse: Parse, kind: str, unused: Collection[str] = ()
+) -> ColumnsError:
+    """Returns an error that suggests a mapping, or else lists the columns to choose from."""
+    sample = read_sample(file)
+    rows = [row for raw in sample if isinstance(row := parse_if_json(raw.text), dict)]
+    neutral = {key: names for key, names in file.columns.items() if key in NEUTRAL_KEYS}
+    keys = _KEYS[kind] if file.format == "auto" else FORMATS[file.format].keys
+    columns = suggest_columns(rows, keys, content=unused, taken=get_mapped_columns(neutral))
+    mapped = replace(file, columns={**neutral, **columns}, aliases={})
+    instead = " instead" if file.columns != neutral else ""
+    if columns and any(_try_parse(parse, raw, mapped) for raw in sample):
+        error = ColumnsError(where, problem, f"Try {_format_mapping(columns, file.column_syntax)}{instead}.")
+        error.columns = columns
+        return error
+    mapping = _format_mapping(dict.fromkeys(keys, "NAME"), file.column_syntax)
+    names = join_names(map(repr, list_columns(rows)))
+    return ColumnsError(where, problem, f"Set {mapping}{instead}, choosing from {names}. NAME,NAME joins several.")
 
 
-def _explain_mapping(row: Mapping[str, Any], file: SourceFile | None, *, is_prompt: bool) -> str:
-    syntax = COLUMN_SYNTAX[PROMPTS] if is_prompt else _ANY_SYNTAX
-    if file and file.column_syntax:
-        syntax = file.column_syntax
-    is_text = file and get_suffix(file.path) in TEXT_SUFFIXES
-    rename = f"This file is read as plain text. {RENAME_FILE} " if is_text else ""
-    return (
-        f"{rename}The row is {_format_row(row)}. Choose its `columns` with {syntax}. "
-        "NAME,NAME joins several (docs/data.md#formats). Check the result with `raylm data preview`."
-    )
-
-
-def _format_row(row: Mapping[str, Any]) -> str:
-    """Returns a row's columns in order, with shortened values, on one line."""
-    shortener = reprlib.Repr()
-    shortener.maxstring = 60
-    shortener.maxlevel = 2
-    shortener.maxlist = 2
-    shown = islice(row.items(), _MAX_SHOWN_COLUMNS)
-    cells = [f"{shortener.repr(name)}: {shortener.repr(value)}" for name, value in shown]
-    if len(row) > len(cells):
-        cells.append(f"and {len(row) - len(cells)} more")
-    return "{" + ", ".join(cells) + "}"
+def _format_mapping(columns: Columns, syntax: str) -> str:
+    """Fills in a `SourceFile.column_syntax`, quoting names for YAML and the shell where necessary."""
+    pairs = []
+    overrides = []
+    for key, value in columns.items():
+        names = [value] if isinstance(value, str) else value
+        joined = ",".join(names)
+        is_plain = all(map(_PLAIN_NAME.fullmatch, names)) and value != (joined,)
+        pairs.append(shlex.quote(f"{key}={joined}"))
+        overrides.append(shlex.quote(f"columns.{key}={joined if is_plain else json.dumps(value, ensure_ascii=False)}"))
+    mapping = json.dumps(columns, ensure_ascii=False)
+    return as_utf8(syntax.format(pairs=" ".join(pairs), overrides=" ".join(overrides), mapping=mapping))

@@ -1,6 +1,6 @@
 """Guesses how a dataset's columns map to a conversation, based on their names and sample values.
 
-The result is applied without asking, so only clear cases get one.
+A guess is applied without asking, so only clear cases get one. The others get a suggestion in an error.
 """
 
 from collections.abc import Collection, Mapping, Sequence
@@ -9,7 +9,18 @@ from typing import Any
 
 from pydantic import JsonValue
 
-from raylm.data.column_names import COMPLETION, COMPLETION_PARTS, CONTEXT, HISTORY, OTHER, PROMPT, REASONING, read_name
+from raylm.data.column_names import (
+    COMPLETION,
+    COMPLETION_PARTS,
+    CONTEXT,
+    HISTORY,
+    OTHER,
+    PROMPT,
+    REASONING,
+    SYSTEM,
+    TOOLS,
+    read_name,
+)
 from raylm.data.formats.content import (
     LABEL_COLUMNS,
     has_value,
@@ -87,6 +98,50 @@ def guess_caption(rows: Rows) -> Aliases:
         str(text).endswith("?") for text in collect_values(names[0], rows)
     )
     return {names[0]: "prompt" if is_prompt else "text"}
+
+
+def suggest_columns(rows: Rows, keys: Sequence[str], *, content: Collection[str], taken: Collection[str]) -> Columns:
+    """Returns a likely `columns` setting, or an empty one. The values show which columns matter, and these are taken
+    in order, unless their names say otherwise.
+
+    Args:
+        keys: The prompt's key, followed by the others that a row needs.
+        content: Columns that are known to have content.
+        taken: Columns that already have a use.
+    """
+    values = _find_longest_values(drop_columns(rows, taken))
+    names = [name for name in values if not _is_id_or_blank(name, rows)]
+    texts = [name for name in names if name in content or _has_content(name, rows)]
+    if any(is_messages(values[name]) for name in texts):
+        return {"messages": texts[0]} if len(texts) == 1 else {}
+    short = [name for name in names if name not in texts and _is_short_turn(name, values[name])]
+    short.sort(key=lambda name: len(str(values[name])), reverse=True)
+    texts += short[: max(0, len(keys) - len(texts))]
+    if len(texts) == 1 and "response" in keys and _read_role(texts[0]) in (CONTEXT, OTHER):
+        return {"text": texts[0]}
+    parts = {name: _read_role(name) for name in names if name in texts}
+    chosen: dict[str, list[str]] = {key: [] for key in keys}
+    for key in reversed(keys[1:]):
+        wanted = key if key in COMPLETION_PARTS else COMPLETION
+        fitting = [name for name in parts if parts[name] == wanted] or [name for name in parts if parts[name] == OTHER]
+        if key == "label":
+            fitting = [name for name in names if is_boolean(values[name]) or values[name] in (0, 1, "0", "1")]
+        for name in fitting[-1:]:
+            chosen[key].append(name)
+            parts.pop(name, None)
+    unnamed = [name for name in parts if parts[name] == OTHER]
+    possible_answers = unnamed if PROMPT in parts.values() else unnamed[1:]
+    for name, part in parts.items():
+        if part in (SYSTEM, TOOLS, HISTORY):
+            chosen.setdefault(part, []).append(name)
+        elif part in COMPLETION_PARTS and len(keys) > 1:
+            return {}  # reasoning, a second answer or a rating, which only the user can place
+        elif part not in COMPLETION_PARTS and (len(keys) > 1 or name not in possible_answers):
+            chosen[keys[0]].append(name)
+    if not all(chosen.values()):
+        return {}
+    required = {name for name in names if all(name in row for row in rows)}  # in a list, rows may lack a column
+    return {key: tuple(used) if used[1:] or used[0] not in required else used[0] for key, used in chosen.items()}
 
 
 def drop_columns(rows: Rows, names: Collection[str]) -> Rows:
@@ -172,6 +227,10 @@ def _has_content(name: str, rows: Rows) -> bool:
 
 def _can_be_turn(name: str, value: JsonValue) -> bool:
     return not read_name(name).is_metadata and isinstance(value, str | int | float) and not is_boolean(value)
+
+
+def _is_short_turn(name: str, value: JsonValue) -> bool:
+    return _can_be_turn(name, value) and (_is_words(value) or _read_role(name) in COMPLETION_PARTS)
 
 
 def _is_words(value: JsonValue) -> bool:

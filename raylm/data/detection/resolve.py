@@ -81,7 +81,7 @@ class SourceFile:
         format: The dataset's `format` setting.
         columns: Its `columns` setting, plus the image column that `decide_columns` has found.
         weight: Its `weight` setting.
-        column_syntax: The `columns` syntax that errors show, if the objective or command has its own.
+        column_syntax: How errors write a `columns` setting, with the fields `overrides`, `pairs` or `mapping`.
         aliases: The columns that `decide_columns` has mapped.
         image_folder: Its `image_folder` setting, made absolute and ending with a slash, or empty.
     """
@@ -92,7 +92,7 @@ class SourceFile:
     columns: Columns = field(default_factory=dict)
     weight: float = 1.0
     options: ReadOptions = field(default_factory=ReadOptions)
-    column_syntax: str = field(default="", compare=False)
+    column_syntax: str = field(default="`{overrides}`", compare=False)
     aliases: Aliases = field(default_factory=dict)
     image_folder: str = ""
 

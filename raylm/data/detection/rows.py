@@ -1,11 +1,11 @@
 """Reads dataset rows one by one, without Ray: for previews, conversions, counts and prompts."""
 
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Any
 
-from raylm.config.objective import ObjectiveConfig
-from raylm.data.detection.advice import COLUMN_SYNTAX, add_advice, check_content
+from raylm.config.objective import SUPERVISED, ObjectiveConfig
+from raylm.data.detection.advice import Parse, check_content, check_layout
 from raylm.data.detection.resolve import (
     SourceFile,
     read_first_raw_rows,
@@ -16,7 +16,7 @@ from raylm.data.files.readers import RawRow, format_position, read_rows
 from raylm.data.formats.parse import ParsedRow, choose_format, parse_row
 from raylm.data.formats.preference_pairs import classify_row
 from raylm.data.formats.reasoning import split_reasoning
-from raylm.data.problems import DropReason, LayoutProblem, RowProblem, UnusedRow, as_row_problem
+from raylm.data.problems import DropReason, RowProblem, UnusedRow, as_row_problem
 from raylm.data.schema import load_json
 from raylm.errors import DataError
 
@@ -29,7 +29,6 @@ class FileRow:
         index: See RawRow.
         line: See RawRow.
         row: None if the row has a problem.
-        has_wrong_layout: Whether the problem is a LayoutProblem.
     """
 
     file: SourceFile
@@ -38,7 +37,6 @@ class FileRow:
     row: ParsedRow | None
     problem: str = ""
     reason: DropReason | None = None
-    has_wrong_layout: bool = False
 
     @property
     def where(self) -> str:
@@ -51,10 +49,21 @@ class FileRow:
         return classify_row(self.row) if self.row else None
 
 
-def check_unused_content(files: Sequence[SourceFile], role_map: Mapping[str, str]) -> None:
+def check_columns(files: Sequence[SourceFile], role_map: Mapping[str, str], kind: str = SUPERVISED) -> None:
+    """Raises DataError if a dataset's columns match no format or leave content unused. The advice suits `kind`."""
+    check_layout(files, make_row_parser(role_map), kind)
+    check_unused_content(files, role_map, kind)
+
+
+def check_unused_content(files: Sequence[SourceFile], role_map: Mapping[str, str], kind: str = SUPERVISED) -> None:
     """Raises DataError if a file's detected format leaves content in its first rows unused."""
     for file in select_sampled_files(files):
-        check_content(file, lambda raw, file: parse_raw_row(raw, file, role_map).row)
+        check_content(file, make_row_parser(role_map), kind)
+
+
+def make_row_parser(role_map: Mapping[str, str]) -> Parse:
+    """Returns a function that parses rows as training does."""
+    return lambda raw, file: parse_text(raw.text or "", raw.format, file, role_map)
 
 
 def read_first_rows(file: SourceFile, role_map: Mapping[str, str]) -> list[FileRow]:
@@ -91,8 +100,7 @@ def parse_raw_row(raw: RawRow, file: SourceFile, role_map: Mapping[str, str]) ->
         return FileRow(file, raw.index, raw.line, parse_text(raw.text, raw.format, file, role_map))
     except Exception as error:
         problem = as_row_problem(error)
-        has_wrong_layout = isinstance(problem, LayoutProblem)
-        return FileRow(file, raw.index, raw.line, None, str(problem), problem.reason, has_wrong_layout)
+        return FileRow(file, raw.index, raw.line, None, str(problem), problem.reason)
 
 
 def check_first_rows(
@@ -104,8 +112,7 @@ def check_first_rows(
     Raises:
         DataError: The data can't be read or used.
     """
-    files = [replace(file, column_syntax=COLUMN_SYNTAX[objective.spec.row_kind]) for file in files]
-    check_unused_content(files, role_map)
+    check_columns(files, role_map, objective.spec.row_kind)
     for file in select_first_local_files(files):
         raw_rows = read_first_raw_rows(file)
         if not raw_rows:
@@ -116,8 +123,7 @@ def check_first_rows(
             if problem:
                 raise DataError(first.where, *problem)
         if first.reason == DropReason.MALFORMED and on_bad_row != "quarantine":
-            is_general = first.index < 0 or first.has_wrong_layout  # concerns all rows
-            remedy = "" if is_general else "Fix the row, or set on_bad_row=quarantine."
+            remedy = "" if first.index < 0 else "Fix the row, or set on_bad_row=quarantine."
             raise DataError(first.where, first.problem, remedy)
 
 
@@ -131,10 +137,7 @@ def parse_text(text: str, declared_format: str, file: SourceFile, role_map: Mapp
     instance = load_json(text)
     if format_name == "auto" and not file.columns and isinstance(instance, dict):
         instance = _convert_generated_row(instance)
-    try:
-        return file.resolve_images(parse_row(instance, format_name, role_map, file.columns, file.aliases))
-    except LayoutProblem as problem:
-        raise add_advice(problem, instance, file) from None
+    return file.resolve_images(parse_row(instance, format_name, role_map, file.columns, file.aliases))
 
 
 def _convert_generated_row(row: dict[str, Any]) -> dict[str, Any]:

@@ -222,7 +222,7 @@ def parse_row(
     except RowProblem as problem:
         raise name_columns_in(problem, {**own_names, **columns}) from None
     if columns and (unread := sorted(columns.keys() - tracked.read_keys - set(IMAGE_KEYS))):
-        raise LayoutProblem(f"has {unread[0]} in `columns`, but its other columns match a format without {unread[0]}.")
+        raise LayoutProblem(f"has a column set as {unread[0]}, but its other columns match a format without it.")
     texts = {key: value for key, value in renamed.items() if key in tracked.read_keys and isinstance(value, str)}
     required_keys: tuple[str, ...] = _COMPLETION_KEYS
     if row.kind == "conversation":  # an image needs no prompt

@@ -4,7 +4,6 @@ import json
 import re
 from collections import deque
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -14,7 +13,7 @@ from raylm.config.data import DataConfig
 from raylm.config.objective import PAIRS
 from raylm.data.dataset import Use, open_dataset
 from raylm.data.detection.resolve import SourceFile, log_layouts
-from raylm.data.detection.rows import check_unused_content, iterate_file, parse_text
+from raylm.data.detection.rows import check_columns, iterate_file, parse_text
 from raylm.data.files.readers import LINES
 from raylm.data.formats.images import as_content_parts, locate_image
 from raylm.data.formats.parse import ParsedRow
@@ -25,7 +24,6 @@ from raylm.errors import DataError
 from raylm.storage.locks import work_folder
 from raylm.storage.urls import hide_secrets
 
-_COLUMN_SYNTAX = "`--columns prompt=NAME response=NAME`, or another format's keys"
 _TEXT_ONLY = "To convert only the text, pass '{path: FILE, columns: {images: []}}' as the source."
 _OUTPUT_NAMES = re.compile(
     "id|file|row|prompt|messages|tools|turns|reference|completions?|full_completion|final_answer|finish_reason"
@@ -49,9 +47,8 @@ def convert_dataset(config: DataConfig, target: Path) -> int:
         raise DataError(str(target), "already exists.", "Remove it, or choose another name.")
     if any(source.weight != 1 for source in config.train):
         raise DataError("weight", "has no effect on a conversion.", "Remove it.")
-    listed = open_dataset(config.train, Use.CONVERSION, "the source").files
-    files = [replace(file, column_syntax=_COLUMN_SYNTAX) for file in listed]
-    check_unused_content(files, config.role_map)
+    files = open_dataset(config.train, Use.CONVERSION, "the source").files
+    check_columns(files, config.role_map)
     log_layouts(files)
     file_rows = (row for file in files for row in iterate_file(file, config.role_map))
     num_rows = 0

@@ -16,7 +16,6 @@ import pyarrow.compute as pc
 from raylm.data.batching.split import select_held_out
 from raylm.data.dataset import FileDataset, Use, open_dataset
 from raylm.data.detection.resolve import SourceFile
-from raylm.data.detection.rows import check_unused_content
 from raylm.data.duplicates.search import DuplicateExample, DuplicateSearch, NearDuplicates, describe_count, open_texts
 from raylm.data.duplicates.texts import ComparedRow
 from raylm.data.files.readers import format_position
@@ -66,8 +65,6 @@ def compute_data_stats(
     config = dataset.config
     files = dataset.files
     is_online = dataset.prompts is not None
-    if not is_online:
-        check_unused_content(files, config.role_map)
     name = dataset.tokenizer_source.name
     warn_about_unknown_variables(config.template, dataset.tokenizer, name, config.chat_template_kwargs)
     metadata = _read_metadata(dataset, show_progress)

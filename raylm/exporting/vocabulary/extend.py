@@ -6,8 +6,11 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from raylm.cluster.ray_jobs import exclude_from_uploads
+from raylm.config.objective import SUPERVISED
 from raylm.config.vocabulary import VocabularyConfig
 from raylm.data.dataset import Use, open_dataset
+from raylm.data.detection.advice import check_layout
+from raylm.data.detection.rows import make_row_parser
 from raylm.errors import DataError, ModelError
 from raylm.exporting.base_files import report_differences
 from raylm.exporting.save import check_output_folder, copy_base_files
@@ -58,7 +61,7 @@ def check_extension(config: VocabularyConfig) -> int:
             the model is missing or in an unsupported format.
     """
     check_output_folder(Path(config.output).expanduser())
-    open_dataset(config.corpus, Use.CORPUS, "the corpus setting")
+    check_layout(open_dataset(config.corpus, Use.CORPUS, "the corpus setting").files, make_row_parser({}), SUPERVISED)
     model = resolve_models(config).base_model_config
     check_conversion(model)
     return read_vocab_size(model)

@@ -1,10 +1,12 @@
 """The training settings that the form and the fine-tuning API can change, and what each of them calls them."""
 
+import json
 import re
 from typing import NamedTuple
 
 from raylm.config.names import find_field, list_advised_names
 from raylm.config.train import TrainConfig
+from raylm.errors import ColumnsError
 
 
 class JobField(NamedTuple):
@@ -53,6 +55,23 @@ def add_request_fields(message: str) -> str:
     names["objective.name"] = "method.type (supervised or dpo)"
     names["training.resume"] = "the job's /resume endpoint (to change a setting, create a new job)"
     return _add_names(message, "In a request", names)
+
+
+def ask_for_roles(error: ColumnsError) -> str:
+    """Returns an error's message for the form, where each column has a menu."""
+    roles = [
+        f"{key} for “{name}”"
+        for key, names in error.columns.items()
+        for name in ([names] if isinstance(names, str) else names)
+    ]
+    example = f", such as {' and '.join(roles)}" if roles else ""
+    return f"{error.where}: {error.problem} Choose the role of each column{example}."
+
+
+def ask_for_columns(error: ColumnsError) -> str:
+    """Returns an error's message for the API."""
+    example = f", such as {json.dumps(error.columns, ensure_ascii=False)}" if error.columns else ""
+    return f"{error.where}: {error.problem} Set the request's columns field to the column for each role{example}."
 
 
 def _add_names(message: str, place: str, names: dict[str, str]) -> str:

@@ -69,10 +69,11 @@ def check_job(config: UiConfig, request: JobRequest) -> CheckedJob:
             settings["optimizer.learning_rate"] = float(f"{rate:.12g}")
         return CheckedJob(settings, rows)
     except RaylmError as error:
-        parts = [error.where, error.problem, error.remedy]
         for upload in uploads:
-            parts = [store.replace_path(part, upload) for part in parts]
-        raise type(error)(*parts) from None
+            error.where = store.replace_path(error.where, upload)
+            error.problem = store.replace_path(error.problem, upload)
+            error.replace_remedy(store.replace_path(error.remedy, upload))
+        raise
 
 
 def _check_limits(config: UiConfig, request: JobRequest) -> None:

@@ -2,25 +2,20 @@
 
 import json
 import os
-import re
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from raylm.cli import main
 from raylm.config.data import SourceConfig
-from raylm.config.load import load_config
-from raylm.config.objective import ObjectiveConfig
 from raylm.config.rollout import RolloutConfig
-from raylm.config.train import TrainConfig
 from raylm.data.detection.resolve import SourceFile, list_files
-from raylm.data.detection.rows import check_first_rows, check_unused_content, parse_text
+from raylm.data.detection.rows import check_unused_content, parse_text
 from raylm.data.formats.parse import parse_row
 from raylm.data.formats.renaming import Columns
-from raylm.data.problems import RowProblem
+from raylm.data.problems import LayoutProblem, RowProblem
 from raylm.data.prompts import NO_REWARDS, PromptParser, PromptUse
-from raylm.errors import DataError
+from raylm.errors import ColumnsError, DataError
 from tests.data.advice_support import (
     ANSWER,
     BAD,
@@ -123,10 +118,17 @@ PROMPT_LAYOUTS: list[Row] = [
 
 
 @pytest.mark.parametrize("row", LAYOUTS, ids=name_of)
-def test_an_unclear_layout_stops_and_shows_its_columns(row: Row, tokenizer: Any, tmp_path: Path) -> None:
+def test_an_unclear_layout_gets_a_usable_mapping_or_its_columns(row: Row, tokenizer: Any, tmp_path: Path) -> None:
     for name in ("a.jsonl", "a.parquet", "a.csv"):
-        error = refuse(write(tmp_path / name, [{**METADATA, **row}]), tokenizer)
-        assert all(repr(column) in error for column in row if row[column] is not None), name
+        path = write(tmp_path / name, [{**METADATA, **row}])
+        with pytest.raises(ColumnsError) as caught:
+            train_on(path, tokenizer)
+        if columns := caught.value.columns:
+            (rendered,) = train_on(json.dumps({"path": str(path), "columns": columns}), tokenizer)
+            assert texts_of(rendered) == texts_of(row), name
+            assert not any(str(value) in rendered for value in METADATA.values()), name
+        else:
+            assert all(repr(column) in caught.value.remedy for column in row), name
 
 
 @pytest.mark.parametrize(
@@ -153,7 +155,7 @@ def test_a_mapping_brings_all_content_and_no_metadata_to_the_model(
 def test_a_huge_row_is_shortened_to_one_line(tokenizer: Any, tmp_path: Path) -> None:
     row = {"frage": QUESTION, "x": "\x1b\n" * 9999, "y": [HISTORY] * 99, **dict.fromkeys(map(str, range(999)), 1)}
     error = refuse(write(tmp_path / "a.jsonl", [row]), tokenizer)
-    assert QUESTION in error
+    assert "frage" in error
     assert error.isprintable()
     assert len(error) < 1200
 
@@ -230,7 +232,7 @@ def test_no_other_column_becomes_the_prompt_if_the_output_of_an_lmflow_file_is_r
 def test_a_prompt_in_columns_is_never_ignored(key: str, declared_format: str) -> None:
     parser = PromptParser("auto", {key: "task"}, "auto", {}, None, "last", use=NO_REWARDS)
     row = parser.load(json.dumps({"task": QUESTION, "input": THOUGHT, "output": ANSWER}))
-    with pytest.raises(RowProblem, match=f"has {key} in `columns`, but"):
+    with pytest.raises(RowProblem, match=f"has a column set as {key}, but"):
         parser.parse(row, declared_format)
 
 
@@ -242,7 +244,7 @@ def test_columns_can_name_a_question_for_a_reward_function() -> None:
 
 
 def test_a_null_column_next_to_a_prompt_does_not_prevent_the_advice() -> None:
-    with pytest.raises(RowProblem, match="columns"):
+    with pytest.raises(LayoutProblem):
         PromptParser("auto", {}, "auto", {}, None, "last").parse({"problem": QUESTION, "input": None})
 
 
@@ -316,9 +318,9 @@ def test_the_error_shows_the_row_with_the_unused_content(tokenizer: Any, tmp_pat
     plain = {"question": QUESTION, "answer": ANSWER}
     write(tmp_path / "a.jsonl", [plain])
     write(tmp_path / "b.jsonl", [*[plain] * 60, {**plain, "context": CONTEXT}])
-    with pytest.raises(DataError, match=f"b.jsonl: line 61: .*{CONTEXT}"):
+    with pytest.raises(ColumnsError, match=r"b\.jsonl: line 61: .*column context") as caught:
         train_on(tmp_path, tokenizer)
-    dataset = map_columns(tmp_path, prompt="context,question", response="answer")
+    dataset = json.dumps({"path": str(tmp_path), "columns": caught.value.columns})
     assert [CONTEXT in rendered for rendered in train_on(dataset, tokenizer)] == [False] * 61 + [True]
 
 
@@ -327,11 +329,15 @@ def test_the_error_shows_the_row_with_the_unused_content(tokenizer: Any, tmp_pat
     [
         [{"prompt": QUESTION, "response": ANSWER, "response_2": BAD}],
         [{**chat(QUESTION, ANSWER), "corrected_answer": THOUGHT}],
-        [chat(QUESTION, ANSWER), {"query": QUESTION, "reply": ANSWER}],
     ],
 )
-def test_a_second_answer_or_layout_stops_a_run(rows: list[Row], tokenizer: Any, tmp_path: Path) -> None:
+def test_a_second_answer_stops_a_run(rows: list[Row], tokenizer: Any, tmp_path: Path) -> None:
     refuse(write(tmp_path / "a.jsonl", rows), tokenizer)
+
+
+def test_a_second_layout_is_a_bad_row(tokenizer: Any, tmp_path: Path) -> None:
+    with pytest.raises(DataError, match=r"line 2: .*query, reply"):
+        train_on(write(tmp_path / "a.jsonl", [chat(QUESTION, ANSWER), {"query": QUESTION, "reply": ANSWER}]), tokenizer)
 
 
 def test_columns_that_rewards_get_are_used(tokenizer: Any, tmp_path: Path) -> None:
@@ -348,47 +354,6 @@ def test_columns_that_rewards_get_are_used(tokenizer: Any, tmp_path: Path) -> No
     with pytest.raises(DataError, match="format question_answer does not use the column rubric,"):
         train_on(path, tokenizer, use_of("plain"))
     assert train_on(f"{{path: {path}, format: question_answer}}", tokenizer, NO_REWARDS)
-
-
-def test_the_first_rows_stop_a_run_before_it_starts(tmp_path: Path) -> None:
-    path = write(tmp_path / "a.jsonl", [{"prompt": QUESTION, "response": ANSWER, "rejected_response": BAD}])
-    with pytest.raises(DataError, match="rejected=NAME"):
-        check_first_rows(
-            list_files([SourceConfig(path=str(path))]), {}, ObjectiveConfig(name="dpo"), on_bad_row="quarantine"
-        )
-
-
-def fill_in_syntax(error: str) -> list[str]:
-    """Returns the first mapping that an error shows, for columns named like `my_prompt`."""
-    syntax = next(part for part in error.split("`") if "=NAME" in part)
-    return re.sub(r"(\w+)=NAME", r"\1=my_\1", syntax).split()
-
-
-@pytest.mark.parametrize("objective", ["sft", "dpo", "kto"])
-def test_the_syntax_fits_the_objective(objective: str, tmp_path: Path) -> None:
-    answers = dict.fromkeys(("my_response", "my_chosen", "my_completion"), ANSWER)
-    path = write(tmp_path / "a.csv", [{"my_prompt": QUESTION, **answers, "my_rejected": BAD, "my_label": True}])
-
-    def check(*settings: str) -> None:
-        config = load_config(TrainConfig, "model", [f"data={path}", f"objective.name={objective}", *settings])
-        check_first_rows(list_files(config.data.train), {}, config.objective, on_bad_row="error")
-
-    with pytest.raises(DataError) as error:
-        check()
-    check(*fill_in_syntax(str(error.value)))
-
-
-@pytest.mark.parametrize("command", ["preview", "stats", "convert"])
-def test_data_commands_stop_and_accept_their_advice(
-    command: str, tiny_model_dir: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
-    path = write(tmp_path / "a.jsonl", [{"text": QUESTION, "my_prompt": HINT, "my_response": ANSWER}])
-    argument = str(tmp_path / "b.jsonl") if command == "convert" else f"model={tiny_model_dir}"
-    option = [] if command == "convert" else ["--data"]
-    assert main(["data", command, *option, str(path), argument]) == 2
-    advice = fill_in_syntax(capsys.readouterr().err)
-    assert not (tmp_path / "b.jsonl").exists()
-    assert main(["data", command, *option, str(path), argument, *advice]) == 0
 
 
 def test_blank_texts_do_not_count_as_bad_rows(tokenizer: Any, tmp_path: Path) -> None:

@@ -64,7 +64,7 @@ def test_the_first_row_of_each_dataset_is_looked_at(tmp_path: Path) -> None:
         DataError, match=r"other.json: instance 0 \(line 1\): has keys \(name, questions\) that match no"
     ):
         check("good.json", "other.json")
-    check("good.json", "other.json", on_bad_row="quarantine")
+    check("[go]*.json", on_bad_row="quarantine")  # only a part of the dataset
     with pytest.raises(DataError, match=r"good.json: instance 0 .*: conversations or texts cannot be used with"):
         check("good.json", objective="dpo")
 

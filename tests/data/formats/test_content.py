@@ -146,7 +146,7 @@ def test_a_listed_column_that_no_row_has_is_refused(use: PromptUse | None, token
 
 def test_notes_about_a_complete_conversation_stop_a_run(tokenizer: Any, tmp_path: Path) -> None:
     path = write(tmp_path / "a.jsonl", [{**chat(QUESTION, ANSWER), "intent": "The user wants to know the time."}])
-    with pytest.raises(DataError, match=r"1 row\)\. .* set `format: conversation`"):
+    with pytest.raises(DataError, match=r"column intent, .* set `format: conversation`"):
         train_on(path, tokenizer)
 
 

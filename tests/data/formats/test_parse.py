@@ -153,7 +153,7 @@ def test_columns_are_mapped() -> None:
     assert parse_row(row, "question_answer", {}, columns).value == HI
     with pytest.raises(RowProblem, match="has no column 'problem', which is set in columns"):
         parse_row({"q": 1}, "auto", {}, columns)
-    with pytest.raises(RowProblem, match="has response in `columns`, but its other columns match a format without"):
+    with pytest.raises(RowProblem, match="has a column set as response, but its other columns match a format without"):
         parse_row({"text": "a ticket", "label": "urgent"}, "auto", {}, {"response": "label"})
 
 

@@ -153,7 +153,7 @@ def test_a_bad_row_at_any_line_has_the_message_of_the_command_line(api: Api) -> 
     assert refuse(api, api.upload(make_chats(2)), validation_file=bad_file).startswith("valid.jsonl: line 2: ")
     advice = refuse(api, api.upload("Frage,Antwort\nWhere is it?,It is on its way.\n", "tickets.csv"))
     assert advice.startswith("tickets.csv: row 2: ")
-    assert "columns.prompt=NAME" in advice
+    assert json.dumps({"prompt": "Frage", "response": "Antwort"}) in advice
 
 
 @pytest.mark.integration

@@ -71,15 +71,18 @@ def test_the_user_chooses_the_roles_in_an_unclear_file(api: Api) -> None:
 @pytest.mark.parametrize(
     ("table", "advice"),
     [
-        ("text,category\nI lost my key.,Repair\n", "the role you choose"),
+        ("text,category\nI lost my key.,Repair\n", "prompt for “text” and response for “category”"),
+        ("ticket,x,y\n17,Where is it?,On its way.\n", "prompt for “x” and response for “y”"),
         ("prompt,response\na\n", "Only the command line can set on_bad_row"),
     ],
 )
 def test_advice_says_what_the_form_can_set(api: Api, table: str, advice: str) -> None:
     request = {"model": api.config.models[0], "training_file": api.upload(table, "a.csv")}
-    error = api.http.post("/views/new/preview", json=request).text
+    error = api.http.post("/views/new/preview", json=request).json()["error"]["message"]
     assert "a.csv: row 2" in error
     assert advice in error
+    assert "`" not in error
+    assert "columns.prompt" not in error
     assert str(api.folder) not in error
 
 
