@@ -5,6 +5,7 @@ group gets a new folder and repeats the steps since the checkpoint. Records refe
 attempt (attempts.py).
 """
 
+import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -18,6 +19,8 @@ from raylm.runs.run_dir import RunDir
 
 TRAINED = np.dtype([("step", "<u4"), ("row", ROW_ORIGIN), ("loss", "<f4")])
 """A row in a step (from 1). loss: the mean over its labels, or the pair's loss, in nats."""
+_NEARBY_ROWS = 15
+"""A row is compared with its step, and with enough steps on each side to hold this many rows."""
 
 
 class OutlierRow(NamedTuple):
@@ -100,19 +103,18 @@ def sort_by_loss(records: np.ndarray) -> np.ndarray:
 
 
 def find_outlier_rows(records: np.ndarray, count: int = 10) -> list[OutlierRow]:
-    """Returns the rows that raised the loss the most. Duplicates count together, because a frequent bad row is quickly
-    memorized and then has a low loss.
+    """Returns the rows that raised the loss the most, relative to the rows trained around the same time. Duplicates
+    count together, because a frequent bad row is quickly memorized and then has a low loss.
 
     Args:
         records: See `read_trained_rows`.
     """
     if not len(records):
         return []
-    _, step = np.unique(records["step"], return_inverse=True)
     is_finite = np.isfinite(records["loss"])
-    losses = np.where(is_finite, records["loss"], 0)
-    means = np.bincount(step, losses) / np.maximum(np.bincount(step, is_finite), 1)
-    excess = np.where(is_finite, np.maximum(losses - means[step], 0), np.inf)
+    excess = np.full(len(records), np.inf)
+    if is_finite.any():
+        excess[is_finite] = _measure_excess(records["step"][is_finite], records["loss"][is_finite])
     _, first, content = np.unique(records["row"]["digest"], return_index=True, return_inverse=True)
     sums = np.bincount(content, excess)
     outliers = []
@@ -122,6 +124,23 @@ def find_outlier_rows(records: np.ndarray, count: int = 10) -> list[OutlierRow]:
         record = records[diverged[0] if len(diverged) else first[number]]
         outliers.append(OutlierRow(record, copies))
     return outliers
+
+
+def _measure_excess(steps: np.ndarray, losses: np.ndarray) -> np.ndarray:
+    """Returns (rows,) how far each loss is above the median of nearby steps, which a few bad rows can't raise."""
+    import pandas as pd
+
+    by_step = pd.Series(losses, dtype=float).groupby(steps)
+    medians = by_step.median()
+    reach = math.ceil(_NEARBY_ROWS * len(medians) / len(losses))
+    typical = medians.rolling(2 * reach + 1, center=True, min_periods=1).median()
+    for position in range(min(reach, len(medians))):  # the loss falls fastest here, so the window must stay centered
+        typical.iloc[position] = medians.iloc[: max(2 * position + 1, 2)].median()
+    expected = typical.to_numpy()[by_step.ngroup()]
+    # High losses vary more. The run's mean keeps the noise around a loss of nearly 0 from counting.
+    scale = np.abs(expected) + (np.abs(losses).mean() or 1)
+    excess: np.ndarray = np.maximum(losses - expected, 0) / scale
+    return excess
 
 
 def format_row_names(run: RunDir, rows: np.ndarray) -> list[str]:

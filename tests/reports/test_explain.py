@@ -96,6 +96,20 @@ def test_copies_of_a_wrong_row_are_found(run: Path, capsys: pytest.CaptureFixtur
     assert "5" in (run / "report.html").read_text().partition("Rows to look at")[2].partition("rows.jsonl")[2][:80]
 
 
+def test_a_bad_row_is_found_with_one_row_per_step(tiny_model_dir: Path, tmp_path: Path) -> None:
+    texts = [f"this is row number {number}, which is like all others" for number in range(NUM_ROWS)]
+    texts[20] = "zzqx kkwv jjyx qqzp vvkk xxzz wqkj"
+    (tmp_path / "rows.jsonl").write_text("\n".join(json.dumps({"text": text}) for text in texts))
+    settings = ["training.global_batch_size=1", "training.num_epochs=1", "optimizer.learning_rate=0.01"]
+    settings += [f"data.train={tmp_path}/rows.jsonl", "data.shuffle=false"]
+    train(make_config(tiny_model_dir, tmp_path / "run", *settings))
+    assert raylm.explain(tmp_path / "run")[0].row == "rows.jsonl:21"
+    client = TestClient(create_app(UiConfig(folder=str(tmp_path))))
+    report = (tmp_path / "run/report.html").read_text().partition("Rows to look at")[2]
+    for page in (report, client.get("/views/outliers?name=run").text):
+        assert re.findall(r"rows\.jsonl:\d+", page)[0] == "rows.jsonl:21"
+
+
 def test_the_page_shows_the_rows_of_a_step_with_their_trained_tokens(run: Path) -> None:
     client = TestClient(create_app(UiConfig(folder=str(run.parent))))
     (worst, *_) = raylm.explain(run)
