@@ -8,6 +8,7 @@ interrupted, submit it again to resume on the same rows.
 
 import argparse
 
+import pyarrow.csv
 import ray
 
 import raylm
@@ -28,7 +29,8 @@ def to_conversation(ticket: dict[str, str]) -> dict[str, list[dict[str, str]]]:
 
 def main(args: argparse.Namespace) -> None:
     with raylm.connect():  # joins the cluster, or starts Ray on this machine
-        conversations = ray.data.read_csv(args.data).map(to_conversation)
+        as_text = pyarrow.csv.ConvertOptions(default_column_type="string")  # or 02134 would become 2134
+        conversations = ray.data.read_csv(args.data, convert_options=as_text).map(to_conversation)
         run = raylm.train(
             model=args.model,
             data=conversations,

@@ -10,6 +10,7 @@ import argparse
 from pathlib import Path
 from typing import Any
 
+import pyarrow.csv
 import ray.train.torch
 import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer, DataCollatorForSeq2Seq
@@ -46,7 +47,8 @@ def train(config: dict[str, Any]) -> None:
 def main(args: argparse.Namespace) -> None:
     ray.init()
     use_gpu = "GPU" in ray.cluster_resources() if args.use_gpu == "auto" else args.use_gpu == "true"
-    tokens = raylm.tokenize(ray.data.read_csv(args.data), args.model)
+    as_text = pyarrow.csv.ConvertOptions(default_column_type="string")  # or 02134 would become 2134
+    tokens = raylm.tokenize(ray.data.read_csv(args.data, convert_options=as_text), args.model)
     trainer = ray.train.torch.TorchTrainer(
         train,
         train_loop_config=vars(args),

@@ -23,10 +23,11 @@ from raylm.data.detection.rows import (
     read_first_rows,
     read_selected_rows,
 )
+from raylm.data.detection.typed_values import warn_about_typed_values
 from raylm.data.files.readers import RawRow, read_rows
 from raylm.data.formats.parse import ParsedRow
 from raylm.data.prompts import PromptOptions, PromptUse, check_prompt_columns
-from raylm.data.snapshots.folders import reject_incomplete_snapshot
+from raylm.data.snapshots.folders import read_typed_values, reject_incomplete_snapshot
 from raylm.data.tokenization.prompt_reader import PromptReader
 from raylm.data.tokenization.raw_tables import RAW_SCHEMA, build_raw_table, read_files, read_searched_rows
 from raylm.data.tokenization.row_tokenizer import RowTokenizer
@@ -110,11 +111,15 @@ class FileDataset:
 
     def check_first_rows(self, objective: ObjectiveConfig) -> None:
         """Raises DataError if the first rows have an unknown format, leave content unused, or don't suit the
-        objective."""
+        objective. Warns about a Python object's values that are trained as text, but weren't text."""
         if self.prompts or objective.is_online:
             self.check_columns(PROMPTS)
         else:
             check_first_rows(self.files, self.config.role_map, objective, on_bad_row=self.config.on_bad_row)
+            for number, source in enumerate(self.sources):
+                if typed := read_typed_values(source.path):
+                    file = next(file for file in self.files if file.source == number)
+                    warn_about_typed_values(f"{self.setting}.{number}", typed, file, self.config.role_map)
 
     def check_template(self) -> None:
         """Loads the tokenizer and its chat template, and raises DataError or ModelError if they can't be used."""

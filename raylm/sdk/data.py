@@ -29,9 +29,10 @@ _ROW_SETTINGS = frozenset(
         "chunk_len",
         "truncation",
         "on_bad_row",
+        "max_bad_ratio",
     }
 )
-"""The `data` settings that apply to one row at a time."""
+"""The `data` settings that apply without seeing the whole dataset."""
 
 
 @shows_log
@@ -52,15 +53,17 @@ def tokenize(
     128 MiB for reasoning.
 
     Args:
-        dataset: Rows in any supported format, without images.
+        dataset: Rows in any supported format, without images. Ray's readers guess types, which can change how numbers
+            and times are written (docs/data.md#numbers-and-dates).
         model: Hub ID, folder, URI or run, for its tokenizer and chat template.
         format: The rows' format. Default: detected from their keys.
         max_seq_len: Maximum tokens per example. Default: 4,096, or less for a shorter context.
         system: System prompt for conversations that have none.
         on_bad_row: By default, a row that's malformed, too long or has nothing to train on is an error that shows it.
-            `quarantine` skips such rows with a warning.
+            `quarantine` skips such rows with a warning, up to `max_bad_ratio` of each batch.
         settings: `columns`, `role_map`, `template`, `chat_template_kwargs`, `date`, `loss_on`, `allow_special_tokens`,
-            `chunk_len`, `truncation`, `revision` or `trust_remote_code` (docs/configuration.md#raylm-train).
+            `chunk_len`, `truncation`, `max_bad_ratio`, `revision` or `trust_remote_code`
+            (docs/configuration.md#raylm-train).
 
     Returns:
         A Dataset with one row per sequence. `input_ids` and `labels` are int64 lists of equal length, without padding.
@@ -92,11 +95,12 @@ def tokenize(
     if [rows.value for rows in loaded.objects] != [dataset]:
         raise ConfigError("data", "would replace the dataset.", "Remove it. To mix datasets, use Dataset.union.")
     (rows,) = loaded.objects
-    with save_first_rows(rows) as file:
+    with save_first_rows(rows) as (file, typed):
         _, first_rows = resolve_data(loaded.with_paths({rows: file}), searched_rows=search_rows(rows))
         first_rows.log_layouts()
         check_columns([replace(first_rows.files[0], column_syntax="`columns={mapping}`")], first_rows.config.role_map)
-        return add_tokenize_step(rows, first_rows.copy_with(model=replace(first_rows.tokenizer_source, text_only=True)))
+        text_only = replace(first_rows.tokenizer_source, text_only=True)
+        return add_tokenize_step(rows, first_rows.copy_with(model=text_only), typed)
 
 
 def _check_settings(config: TrainConfig) -> None:

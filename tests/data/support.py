@@ -2,6 +2,7 @@
 
 import gzip
 import json
+import re
 import threading
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
@@ -99,6 +100,12 @@ def write_rows(path: Path, rows: Iterable[Any]) -> Path:
     path.parent.mkdir(parents=True, exist_ok=True)
     path.write_bytes(gzip.compress(content) if path.suffix == ".gz" else content)
     return path
+
+
+def find_examples(caplog: pytest.LogCaptureFixture) -> list[list[str]]:
+    """Returns the examples in each warning about numbers, booleans or times."""
+    warnings = [record.getMessage() for record in caplog.records if record.name.endswith("typed_values")]
+    return [re.findall(r"\S+ \(as [^)]+\)", warning) for warning in warnings]
 
 
 def make_texts(numbers: Iterable[int]) -> list[dict[str, str]]:

@@ -1,9 +1,11 @@
 """`raylm.tokenize` gives a Ray Dataset the same tokens and labels as training."""
 
+import json
 from pathlib import Path
 from typing import Any
 
 import pyarrow as pa
+import pyarrow.csv
 import pytest
 
 import raylm
@@ -11,7 +13,9 @@ from raylm.config.load import load_config
 from raylm.data.streaming.window_reader import tokenize_all
 from raylm.errors import ConfigError, DataError
 from raylm.training.resolve import resolve, resolve_with_tokenizer
-from tests.data.support import bot, call, chat, result, user, write_rows
+from raylm.utils.display import warn_once
+from tests.data.support import bot, call, chat, find_examples, result, user, write_rows
+from tests.support.tables import save_object
 from tests.support.tiny_model import build_thinking_model
 
 pytestmark = pytest.mark.usefixtures("ray_cluster")
@@ -80,6 +84,65 @@ def test_a_late_bad_row_is_an_error_when_the_step_runs(bad_row: dict[str, Any], 
     with pytest.raises(DataError, match="late question"):
         tokens.take_all()
     assert raylm.tokenize(rows, tiny_model_dir, on_bad_row="quarantine").count() == len(CHATS)
+
+
+def test_max_bad_ratio_limits_the_skipped_rows(tiny_model_dir: Path) -> None:
+    pair = {"prompt": "Which one?", "chosen": "a", "rejected": "b"}
+    options: dict[str, Any] = {"model": tiny_model_dir, "on_bad_row": "quarantine"}
+    raylm.tokenize(from_rows([*CHATS[:8], *[chat("no answer")] * 2]), **options)
+    with pytest.raises(DataError, match="3 of 10") as caught:
+        raylm.tokenize(from_rows([*CHATS[:7], *[chat("no answer")] * 3]), **options)
+    assert caught.value.where == "dataset"
+    late = from_rows(CHATS).union(from_rows([pair] * 200))
+    tokens = raylm.tokenize(late, **options)
+    with pytest.raises(DataError, match="Which one"):
+        tokens.take_all()
+    assert raylm.tokenize(late, max_bad_ratio=1, **options).count() == len(CHATS)
+
+
+def test_guessed_csv_types_get_one_warning_whose_advice_works(
+    tiny_model_dir: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    import ray.data
+
+    file = tmp_path / "a.csv"
+    file.write_text("id,question,answer\n1,Boston?,02134\n2,Holtsville?,00501\n")
+    raylm.tokenize(ray.data.read_csv(str(file), override_num_blocks=2), tiny_model_dir)
+    as_text = pyarrow.csv.ConvertOptions(default_column_type="string")
+    tokens = raylm.tokenize(ray.data.read_csv(str(file), convert_options=as_text), tiny_model_dir)
+    assert find_examples(caplog) == [["answer (as 2134)"]]
+    assert read_sequences(tokens) == read_training_sequences(tiny_model_dir, file)
+
+
+def test_json_dates_stay_dates_and_reading_as_text_keeps_the_rest(
+    tiny_model_dir: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    import ray.data
+
+    def write_calls(name: str, *calls: dict[str, Any]) -> Path:
+        return write_rows(tmp_path / name, [{"messages": [user("Go"), bot("", tool_calls=[one])]} for one in calls])
+
+    def parse_line(line: dict[str, str]) -> dict[str, str | None]:  # as in docs/data.md
+        row = json.loads(line["text"])
+        return {key: value if isinstance(value, str | None) else json.dumps(value) for key, value in row.items()}
+
+    settings: dict[str, Any] = {"template": "qwen2_5"}
+    dates = write_calls("dates.jsonl", call("book", day="2026-03-01", guests=2), call("book", day="2026-03-02"))
+    tokens = raylm.tokenize(ray.data.read_json(str(dates)), tiny_model_dir, **settings)
+    assert read_sequences(tokens) == read_training_sequences(tiny_model_dir, dates, **settings)
+    others = write_calls("others.jsonl", call("pay", amount=9.5), call("pay", amount=10, at="2026-03-01 00:00"))
+    tokens = raylm.tokenize(ray.data.read_text(str(others)).map(parse_line), tiny_model_dir, **settings)
+    assert read_sequences(tokens) == read_training_sequences(tiny_model_dir, others, **settings)
+    assert find_examples(caplog) == [["messages.tool_calls.function.arguments.day (as 2026-03-01)"]]
+
+
+def test_training_on_a_ray_dataset_warns_too(
+    tiny_model_dir: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    warn_once.cache_clear()
+    rows = from_rows([{"question": "Boston?", "answer": 2134}, {"question": "Holtsville?", "answer": 501}])
+    resolve(load_config(raylm.TrainConfig, str(tiny_model_dir), {"data": save_object(rows, tmp_path)}))
+    assert find_examples(caplog) == [["answer (as 2134)"]]
 
 
 @pytest.mark.parametrize(

@@ -5,6 +5,9 @@ Every Arrow type has a JSON form, so a column that training doesn't use can't ma
 An Arrow struct has the keys of all rows, and is padded with nulls for those that a row lacks. Left in, they would give
 each tool call the arguments of every other tool, so they're dropped. The cost is that a struct can't hold a real null.
 Python dicts, Arrow maps and JSON columns aren't padded, and keep theirs.
+
+Arrow's JSON reader and pandas turn dates into timestamps, so midnight without a time zone is written as a date. Judging
+by the rest of the column would make a row's text depend on where its table was cut into blocks.
 """
 
 import base64
@@ -20,13 +23,14 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from io import BytesIO
+from numbers import Number
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 from pydantic import JsonValue
 
 from raylm.data.problems import RowProblem, as_utf8
-from raylm.data.schema import parse_if_json
+from raylm.data.schema import format_as_text, parse_if_json
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -36,6 +40,10 @@ JSON_COLUMN = "raylm_json_row"
 """The only column of a table whose rows are already JSON text, such as the snapshot of a Python object."""
 SLICE_ROWS = 64
 """Number of table rows that become Python objects at once."""
+_TYPED = (Number, np.bool_, np.datetime64, datetime.date, datetime.time, datetime.timedelta)
+
+KeyPath = tuple[str, ...]
+"""A column's name, followed by the keys that lead to a value inside it. Lists are skipped."""
 
 
 def iterate_table(table: "pa.Table | pa.RecordBatch") -> Iterator[dict[str, Any]]:
@@ -74,6 +82,21 @@ def convert_row(row: Mapping[Any, Any]) -> dict[str, JsonValue]:
             problem = f"column {column!r} has a value that JSON does not support: {error}."
             raise RowProblem(problem, "Convert or remove the column.") from None
     return converted
+
+
+def find_typed_values(value: object, path: KeyPath = ()) -> Iterator[tuple[KeyPath, str]]:
+    """Yields the place and text of each value in a row that a reader may have respelled. Inside objects, JSON's own
+    types are exact, except that 10 becomes 10.0 if another row has a fraction there."""
+    if isinstance(value, Mapping):
+        for key, inner in value.items():
+            yield from find_typed_values(inner, (*path, str(key)))
+    elif isinstance(value, list | tuple) or (isinstance(value, np.ndarray) and value.ndim == 1):
+        for item in value:
+            yield from find_typed_values(item, path)
+    elif isinstance(value, _TYPED) and (converted := _convert(value)) is not None:
+        is_whole_float = isinstance(converted, float) and converted.is_integer()
+        if len(path) == 1 or path[-1] in ("content", "value") or is_whole_float or isinstance(converted, str):
+            yield path, format_as_text(converted)
 
 
 def dump_row(row: Mapping[str, JsonValue]) -> str:
@@ -161,7 +184,7 @@ def _simplify(value: Any) -> object:
     if isinstance(value, bytes):
         return _decode_bytes(value)
     if isinstance(value, datetime.date | datetime.time):
-        return value.isoformat()
+        return value.isoformat().removesuffix("T00:00:00")
     if isinstance(value, datetime.timedelta):
         return value.total_seconds()
     if isinstance(value, decimal.Decimal):

@@ -7,6 +7,7 @@ last, marks a snapshot as complete.
 
 import fnmatch
 import hashlib
+import json
 import logging
 import math
 import os
@@ -29,6 +30,7 @@ logger = logging.getLogger(__name__)
 SNAPSHOTS_FOLDER = "datasets"
 _SNAPSHOT_NAME = re.compile(r"[a-z]+-\d+-(?P<digest>[0-9a-f]{16})")
 _MANIFEST = "_MANIFEST"
+_TYPED = "_TYPED"
 _WORK = "copying"
 
 
@@ -74,6 +76,8 @@ class SnapshotFolder:
             try:
                 files = writer.write_files(data_object, chunks, name)
                 if not is_complete(snapshot.path):
+                    if typed := {path: text for chunk in reversed(chunks) for path, text in chunk.typed.items()}:
+                        write_file(parse_path(snapshot.path) / _TYPED, json.dumps(sorted(typed.items())).encode())
                     write_file(parse_path(snapshot.path) / _MANIFEST, "\n".join(files).encode())
                 if not is_complete(snapshot.path):
                     problem = f"doesn't match the file list in its {_MANIFEST}."
@@ -146,6 +150,14 @@ def is_complete(snapshot: str) -> bool:
     with as_data_error(snapshot, "read"):
         manifest = (parse_path(snapshot) / _MANIFEST).read_bytes()
     return manifest == "\n".join(fnmatch.filter(names, "[!.]*.parquet")).encode()
+
+
+def read_typed_values(path: str) -> dict[tuple[str, ...], str]:
+    """Returns the values of a snapshot that weren't text (see `encode_object`). Other datasets have none."""
+    if not find_digest(path) or _TYPED not in _list_names(path):
+        return {}
+    with as_data_error(path, "read"):
+        return {tuple(keys): text for keys, text in json.loads((parse_path(path) / _TYPED).read_bytes())}
 
 
 def count_needed_rows(max_rows: int | None, sample: float) -> int | None:

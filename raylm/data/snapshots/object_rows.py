@@ -17,13 +17,16 @@ from pydantic import JsonValue
 from raylm.config.data import find_object_type
 from raylm.data.detection.columns import FORMAT_KEYS
 from raylm.data.detection.image_columns import find_image_columns
+from raylm.data.detection.resolve import NUM_FIRST_ROWS
 from raylm.data.files.listing import is_image
 from raylm.data.files.table_rows import (
     SLICE_ROWS,
+    KeyPath,
     build_decoder,
     convert_row,
     drop_padding,
     dump_row,
+    find_typed_values,
     iterate_column,
     iterate_table,
     join_columns,
@@ -38,7 +41,9 @@ if TYPE_CHECKING:
     import pandas as pd
 
 
-def encode_object(value: object, columns: Columns, working_dir: str) -> Iterator[str]:
+def encode_object(
+    value: object, columns: Columns, working_dir: str, typed: dict[KeyPath, str] | None = None
+) -> Iterator[str]:
     """Yields each row of an object as a line of JSON.
 
     Errors from the user's functions pass through.
@@ -46,6 +51,7 @@ def encode_object(value: object, columns: Columns, working_dir: str) -> Iterator
     Args:
         columns: The dataset's `columns`.
         working_dir: The folder that image paths are relative to.
+        typed: Receives an example from each place where the first rows have numbers, booleans or times.
 
     Raises:
         RowProblem: A row can't be encoded.
@@ -54,11 +60,14 @@ def encode_object(value: object, columns: Columns, working_dir: str) -> Iterator
     mapped_columns = frozenset(map(fold_name, get_mapped_columns(columns)))
     image_columns |= set(IMAGE_KEYS) - mapped_columns
     locator = _ImageLocator(frozenset(map(fold_name, image_columns)), mapped_columns, working_dir)
-    for row in _iterate_rows(value):
+    for index, row in enumerate(_iterate_rows(value)):
         if not isinstance(row, Mapping):
             raise RowProblem(f"has the type {type(row).__name__}.", "Each row must be a dict.")
         images = {column: _as_images(row[column]) for column in row if fold_name(str(column)) in locator.image_columns}
         converted = convert_row({**row, **images})
+        if typed is not None and index < NUM_FIRST_ROWS:
+            for path, text in find_typed_values(row):
+                typed.setdefault(path, text)
         yield dump_row({column: locator.locate(column, cell) for column, cell in converted.items()})
 
 

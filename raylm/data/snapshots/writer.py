@@ -24,7 +24,8 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 
 from raylm.cluster.ray_internals import copy_with_own_context
-from raylm.data.files.table_rows import JSON_COLUMN
+from raylm.data.files.table_rows import JSON_COLUMN, KeyPath
+from raylm.data.formats.renaming import Columns
 from raylm.data.problems import RowProblem
 from raylm.data.snapshots.object_rows import encode_object
 from raylm.data.snapshots.objects import DataObject
@@ -52,6 +53,7 @@ class Chunk:
     Attributes:
         num_bytes: The uncompressed size.
         content: The compressed rows, or empty once the chunk is staged.
+        typed: See `encode_object`.
     """
 
     name: str
@@ -59,6 +61,7 @@ class Chunk:
     num_bytes: int
     digest: int
     content: bytes
+    typed: dict[KeyPath, str]
 
 
 @dataclass(frozen=True, slots=True)
@@ -134,8 +137,7 @@ class SnapshotWriter:
             if data_object.is_on_ray:
                 yield from self._read_on_ray(data_object, max_rows)
             else:
-                rows = encode_object(data_object.value, data_object.columns, os.getcwd())
-                yield from _cut_chunks(islice(rows, max_rows))
+                yield from _cut_chunks(data_object.value, data_object.columns, os.getcwd(), max_rows)
         except Exception as error:  # the user's own functions may raise anything
             raise DataError(data_object.where, f"cannot be read: {_describe_cause(error).rstrip('.')}.") from error
 
@@ -146,7 +148,7 @@ class SnapshotWriter:
         working_dir = os.getcwd()
 
         def stage_block(block: object) -> Iterator[pa.Table]:  # an Arrow table or a data frame
-            for chunk in _cut_chunks(encode_object(block, columns, working_dir)):
+            for chunk in _cut_chunks(block, columns, working_dir):
                 result = chunk
                 if isinstance(chunk, Chunk):
                     with suppress(OSError, StorageError):
@@ -216,9 +218,13 @@ def _hash_file(file: AnyPath) -> str | None:
     return None
 
 
-def _cut_chunks(rows: Iterable[str]) -> Iterator[Chunk | RowProblem]:
+def _cut_chunks(
+    value: object, columns: Columns, working_dir: str, max_rows: int | None = None
+) -> Iterator[Chunk | RowProblem]:
     """Yields the rows in chunks. A problem comes after all rows before it, so that the driver can number its row."""
     problems = []
+    typed: dict[KeyPath, str] = {}
+    rows = islice(encode_object(value, columns, working_dir, typed), max_rows)
 
     def read_until_problem() -> Iterator[bytes]:
         try:
@@ -231,7 +237,7 @@ def _cut_chunks(rows: Iterable[str]) -> Iterator[Chunk | RowProblem]:
         for line in lines:
             digest = (digest * _BASE + int.from_bytes(hashlib.sha256(line).digest())) % _PRIME
         text = b"\n".join(lines) + b"\n"
-        yield Chunk(uuid.uuid4().hex, len(lines), len(text), digest, pa.compress(text, "zstd", asbytes=True))
+        yield Chunk(uuid.uuid4().hex, len(lines), len(text), digest, pa.compress(text, "zstd", asbytes=True), typed)
     yield from problems
 
 

@@ -17,8 +17,9 @@ from raylm.cluster.ray_internals import copy_with_own_context
 from raylm.config.objective import SUPERVISED
 from raylm.data.dataset import FileDataset
 from raylm.data.detection.resolve import NUM_FIRST_ROWS
-from raylm.data.detection.rows import check_unused_content
+from raylm.data.detection.typed_values import warn_about_typed_values
 from raylm.data.files.readers import RawRow
+from raylm.data.files.table_rows import KeyPath
 from raylm.data.formats.renaming import Columns
 from raylm.data.problems import DropReason, RowProblem
 from raylm.data.schema import IGNORE_INDEX
@@ -26,7 +27,7 @@ from raylm.data.snapshots.object_rows import encode_object
 from raylm.data.snapshots.objects import DataObject
 from raylm.data.streaming.pipeline import load_shared, tokenizing_in_task
 from raylm.data.tokenization.raw_tables import BATCH_ROWS, MAX_SEARCHED_CHARS, build_raw_table
-from raylm.data.tokenization.report import make_table
+from raylm.data.tokenization.report import SAMPLING_TOLERANCE, DataReport, make_table
 from raylm.errors import DataError
 from raylm.utils.formatting import format_count
 
@@ -41,20 +42,22 @@ _WRONG_KIND = "is a preference row, but raylm.tokenize only handles SFT. Use ray
 
 
 @contextmanager
-def save_first_rows(rows: DataObject) -> Iterator[str]:
-    """Yields a temporary file with the first rows, so that columns are detected just as they are for training.
+def save_first_rows(rows: DataObject) -> Iterator[tuple[str, dict[KeyPath, str]]]:
+    """Yields a temporary file with the first rows, so that columns are detected just as they are for training,
+    and their values that weren't text (see `encode_object`).
 
     Raises:
         DataError: There are no rows, or one has no JSON form. The block's errors about the file name the dataset.
     """
-    texts = list(_read_texts(rows, rows.value.limit(NUM_FIRST_ROWS)))
+    typed: dict[KeyPath, str] = {}
+    texts = list(_read_texts(rows, rows.value.limit(NUM_FIRST_ROWS), typed))
     if not texts:
         raise DataError(_WHERE, "has no rows.", "Check its filters.")
     with TemporaryDirectory(prefix="raylm-rows-") as folder:
         file = Path(folder, "first-rows.jsonl").resolve()
         file.write_text("\n".join(texts), encoding="utf-8")
         try:
-            yield str(file)
+            yield str(file), typed
         except DataError as error:
             if file.name not in error.where:
                 raise
@@ -71,18 +74,20 @@ def search_rows(rows: DataObject) -> Iterator[tuple[int, RawRow]]:
             return
 
 
-def add_tokenize_step(rows: DataObject, first_rows: FileDataset) -> "ray.data.Dataset":
+def add_tokenize_step(rows: DataObject, first_rows: FileDataset, typed: dict[KeyPath, str]) -> "ray.data.Dataset":
     """Checks the first rows, and returns the lazy Dataset of `input_ids` and `labels`.
 
     Args:
         first_rows: The file from `save_first_rows`, with the settings and the tokenizer.
+        typed: Also from `save_first_rows`.
 
     Raises:
-        DataError: One of the first rows can't be used and mustn't be skipped, or none can be used.
+        DataError: One of the first rows can't be used and mustn't be skipped, or too many can't be used.
     """
     import ray
 
     _check_first_rows(first_rows)
+    warn_about_typed_values(_WHERE, typed, first_rows.files[0], first_rows.config.role_map)
     shared = ray.put(first_rows)
     columns = rows.columns
     working_dir = os.getcwd()
@@ -93,64 +98,79 @@ def add_tokenize_step(rows: DataObject, first_rows: FileDataset) -> "ray.data.Da
         while batch := list(islice(texts, BATCH_ROWS)):
             raw_rows = [RawRow(index, 0, text) for index, text in enumerate(batch)]
             with tokenizing_in_task():
-                tokens = dataset.tokenize(build_raw_table(0, raw_rows))
-            make_table([tokens], dataset.files, dataset.sources)[1].warn_about_omitted(_WHERE)
-            yield _make_labels(_drop_bad_rows(tokens, batch, may_skip=dataset.config.on_bad_row == "quarantine"))
+                tokens = _reject_other_kinds(dataset.tokenize(build_raw_table(0, raw_rows)))
+            _check_rows(dataset, tokens, batch, is_partial=True).warn_about_omitted(_WHERE)
+            yield _make_labels(_drop_bad_rows(tokens, batch))
 
     # Blocks stay in their format: converting them to NumPy or pandas would change integers with nulls to floats.
     return rows.value.map_batches(tokenize, batch_size=None, batch_format=None)
 
 
 def _check_first_rows(dataset: FileDataset) -> None:
-    check_unused_content(dataset.files, dataset.config.role_map)
     raw_rows = list(dataset.read_raw_rows(0))
-    tokens = dataset.tokenize(build_raw_table(0, raw_rows))
-    is_bad = _find_bad_rows(tokens)
-    if is_bad.all() or (is_bad.any() and dataset.config.on_bad_row != "quarantine"):
-        raise _describe_bad_row(
-            tokens.filter(is_bad), [raw.text or "" for raw in raw_rows], suggests_skipping=not is_bad.all()
-        )
+    texts = [raw.text or "" for raw in raw_rows]
+    tokens = _reject_other_kinds(dataset.tokenize(build_raw_table(0, raw_rows)))
+    if _find_bad_rows(tokens).all():
+        raise _describe_bad_row(tokens, texts)
+    _check_rows(dataset, tokens, texts, is_partial=len(texts) == NUM_FIRST_ROWS)
 
 
-def _read_texts(rows: DataObject, dataset: "ray.data.Dataset") -> Iterator[str]:
+def _check_rows(dataset: FileDataset, tokens: pa.Table, texts: list[str], *, is_partial: bool) -> DataReport:
+    """Applies `on_bad_row` and `max_bad_ratio`. Tasks share no counts, so each batch is judged as a sample."""
+    _, report = make_table([tokens], dataset.files, dataset.sources)
+    if bad_rows := tokens.filter(_find_bad_rows(tokens)):
+        if dataset.config.on_bad_row != "quarantine":
+            raise _describe_bad_row(bad_rows, texts, 'To skip such rows, pass on_bad_row="quarantine".')
+        remedy = f"To skip these rows, raise max_bad_ratio. The first: {_describe_bad_row(bad_rows, texts)}"
+        tolerance = SAMPLING_TOLERANCE if is_partial else 0
+        max_ratio = dataset.config.max_bad_ratio
+        report.check_bad_ratio(_WHERE, max_ratio, is_partial=is_partial, remedy=remedy, tolerance=tolerance)
+    return report
+
+
+def _read_texts(
+    rows: DataObject, dataset: "ray.data.Dataset", typed: dict[KeyPath, str] | None = None
+) -> Iterator[str]:
     ordered = copy_with_own_context(dataset)
     ordered.context.execution_options.preserve_order = True
     for block in ordered.iter_batches(batch_size=None, batch_format=None):
-        yield from _encode_block(block, rows.columns, os.getcwd())
+        yield from _encode_block(block, rows.columns, os.getcwd(), typed)
 
 
-def _encode_block(block: object, columns: Columns, working_dir: str) -> Iterator[str]:
+def _encode_block(
+    block: object, columns: Columns, working_dir: str, typed: dict[KeyPath, str] | None = None
+) -> Iterator[str]:
     try:
-        yield from encode_object(block, columns, working_dir)
+        yield from encode_object(block, columns, working_dir, typed)
     except RowProblem as problem:
         raise DataError(_WHERE, f"a row {problem.problem}", problem.remedy) from None
 
 
+def _reject_other_kinds(tokens: pa.Table) -> pa.Table:
+    """Returns TOKENS_SCHEMA sequences in which the rows that aren't for SFT are malformed."""
+    is_other = (np.asarray(tokens["reason"]) == "") & (np.asarray(tokens["kind"]) != SUPERVISED)
+    for name, text in (("reason", DropReason.MALFORMED.value), ("problem", _WRONG_KIND)):
+        tokens = tokens.set_column(tokens.column_names.index(name), name, pc.if_else(is_other, text, tokens[name]))
+    return tokens
+
+
 def _find_bad_rows(tokens: pa.Table) -> np.ndarray:
-    """Returns (sequences,) bool: whether each TOKENS_SCHEMA sequence is unusable for SFT. As in training, a blank
-    row doesn't count."""
-    reasons = np.asarray(tokens["reason"])
-    is_usable = (reasons == "") & (np.asarray(tokens["kind"]) == SUPERVISED)
-    return ~is_usable & (reasons != DropReason.BLANK)
+    """Returns (sequences,) bool: whether each one is rejected. As in training, a blank row doesn't count."""
+    return ~np.isin(np.asarray(tokens["reason"]), ("", DropReason.BLANK))
 
 
-def _drop_bad_rows(tokens: pa.Table, texts: list[str], *, may_skip: bool) -> pa.Table:
-    is_bad = _find_bad_rows(tokens)
-    if is_bad.any():
-        error = _describe_bad_row(tokens.filter(is_bad), texts, suggests_skipping=not may_skip)
-        if not may_skip:
-            raise error
-        logger.warning("skipping %s of %d. The first: %s", format_count(int(is_bad.sum()), "row"), len(texts), error)
-    return tokens.filter(~is_bad & (np.asarray(tokens["reason"]) == ""))
+def _drop_bad_rows(tokens: pa.Table, texts: list[str]) -> pa.Table:
+    if bad_rows := tokens.filter(_find_bad_rows(tokens)):
+        error = _describe_bad_row(bad_rows, texts)
+        logger.warning("skipping %s of %d. The first: %s", format_count(len(bad_rows), "row"), len(texts), error)
+    return tokens.filter(np.asarray(tokens["reason"]) == "")
 
 
-def _describe_bad_row(bad_rows: pa.Table, texts: list[str], *, suggests_skipping: bool) -> DataError:
+def _describe_bad_row(bad_rows: pa.Table, texts: list[str], remedy: str = "") -> DataError:
     """Returns the error for the first bad row. Ray Data's rows have no numbers, so it shows the row's text."""
     text = texts[bad_rows["index"][0].as_py()]
     shown = text if len(text) <= _SHOWN_CHARS else f"{text[:_SHOWN_CHARS]}…"
-    problem = bad_rows["problem"][0].as_py() or _WRONG_KIND
-    remedy = 'To skip such rows, pass on_bad_row="quarantine".' if suggests_skipping else ""
-    return DataError(f"row {shown}", problem, remedy)
+    return DataError(f"row {shown}", bad_rows["problem"][0].as_py(), remedy)
 
 
 def _make_labels(tokens: pa.Table) -> pa.Table:

@@ -31,6 +31,8 @@ from raylm.utils.formatting import format_count, split_sentences
 logger = logging.getLogger(__name__)
 
 FIX_ROW = "Fix the row, or set on_bad_row=quarantine."
+SAMPLING_TOLERANCE = 3
+"""Standard deviations of slack for `data.max_bad_ratio`, so that chance doesn't stop a run that's just within it."""
 _SKIP_BUG = "To skip such rows until it's fixed, set on_bad_row=quarantine."
 _FIX_LENGTH = "To use longer rows, raise max_seq_len or change data.truncation."
 _MAX_DROPPED_RATIO = 0.05

@@ -24,7 +24,7 @@ from raylm.data.batching.reader import FetchWindow
 from raylm.data.batching.split import HeldOutRows
 from raylm.data.problems import DropReason
 from raylm.data.streaming.window_reader import WindowedDataset
-from raylm.data.tokenization.report import DataReport
+from raylm.data.tokenization.report import SAMPLING_TOLERANCE, DataReport
 from raylm.data.tokenization.table import TokenTable
 from raylm.errors import DataError
 from raylm.runs.metrics import EventsWriter
@@ -47,8 +47,6 @@ _NUM_KEPT = 3
 _MAX_CALLS = 256
 """Number of window requests that the feeder handles at once. Any more wait in the actor's queue."""
 _MAX_RETRIES = 3
-_SAMPLING_TOLERANCE = 3
-"""Standard deviations of slack for `data.max_bad_ratio`, so that chance doesn't stop a run that's just within it."""
 _SKIP_ROW = "Set on_bad_row=quarantine to skip it. A changed file needs a new run."
 
 
@@ -167,7 +165,7 @@ class WindowChecker:
         job = self._job
         remedy = f"See {job.run_dir.path / REJECTED_FILE}. To skip these rows, raise max_bad_ratio."
         is_partial = number + 1 < len(job.dataset.windows)
-        tolerance = _SAMPLING_TOLERANCE if is_partial and job.config.data.shuffle else 0
+        tolerance = SAMPLING_TOLERANCE if is_partial and job.config.data.shuffle else 0
         total.check_bad_ratio(
             "data.train", job.config.data.max_bad_ratio, is_partial=is_partial, remedy=remedy, tolerance=tolerance
         )
