@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Annotated, Any, Literal, Self
 
-from pydantic import BeforeValidator, Field, model_validator
+from pydantic import BeforeValidator, Field, StrictInt, model_validator
 
 from raylm.config.base import BaseConfig, LocalPath, Location, Mark, NamesCode, read_resume
 from raylm.config.metrics import infer_metric_mode
@@ -200,7 +200,7 @@ class OptimizerConfig(BaseConfig):
     learning_rates: dict[str, Annotated[float, Field(ge=0)]] = {}
     """Peak learning rates for parameters whose name matches a pattern, such as `{"embed_tokens": 1e-6}`, as in
     `training.freeze`. The first matching pattern applies. 0 freezes the parameter."""
-    options: dict[str, float | bool | str | tuple[float, ...]] = {}
+    options: dict[str, StrictInt | float | bool | str | tuple[StrictInt, ...] | tuple[float, ...]] = {}
     """Extra optimizer arguments, such as `betas` or `eps`. `raylm optim list --json` prints the defaults."""
 
     @property
