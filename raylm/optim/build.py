@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from raylm.config.trainer import OptimizerConfig
 from raylm.errors import ConfigError, suggest_extra, suggest_name
-from raylm.optim.registry import get_optimizer_spec, is_own_optimizer
+from raylm.optim.registry import get_optimizer_spec, is_own_optimizer, suggest_built_in
 from raylm.optim.step_counts import count_per_parameter
 from raylm.user_code.imports import load_function
 from raylm.utils.patterns import matches_name_parts
@@ -27,6 +27,11 @@ covers most adapters, a copy takes at most 1 GiB."""
 def check_optimizer(config: OptimizerConfig) -> None:
     """Raises ConfigError for an unknown optimizer, an unknown option or an invalid value. Imports the optimizer's
     package."""
+    with suggest_built_in(config.name):
+        _check_options(config)
+
+
+def _check_options(config: OptimizerConfig) -> None:
     known = list_option_names(config.name)
     arguments = list_arguments(config.name).values()
     passes_on = is_own_optimizer(config.name) and any(argument.kind == argument.VAR_KEYWORD for argument in arguments)
@@ -103,8 +108,6 @@ def build_optimizer(
     # The group with the default learning rate comes first, because the first group's rate is logged.
     ordered = sorted(groups.items(), key=lambda item: dict(item[0])["lr"] != config.peak_rate)
     optimizer_class = load_optimizer_class(config.name)
-    if spec.counters:
-        optimizer_class = count_per_parameter(optimizer_class, spec.counters)
     options = {**spec.options, **config.options}
     if is_own_optimizer(config.name) and "weight_decay" in list_arguments(config.name):
         options["weight_decay"] = 0.0  # only the groups' values may count
@@ -116,6 +119,8 @@ def build_optimizer(
         optimizer = optimizer_class([{**group, "params": []} for group in listed], lr=config.peak_rate, **options)
         for group, (_, members) in zip(optimizer.param_groups, ordered, strict=True):
             group["params"] = members
+    if spec.counters:
+        count_per_parameter(optimizer, spec.counters)
     if not allows_foreach(parameter for members in groups.values() for parameter in members):
         set_default_foreach(optimizer, foreach=False)
     optimizer.needs_full_weights = bool(spec.from_full_weight)  # then strategies that shard weights gather them

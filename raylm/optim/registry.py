@@ -1,10 +1,13 @@
 """The supported optimizers and their properties. Doesn't import torch."""
 
 import re
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from typing import Any, Literal
 
 from raylm.errors import ConfigError, suggest_name
+from raylm.user_code.imports import remove_fingerprint
 
 
 @dataclass(frozen=True, slots=True)
@@ -348,8 +351,10 @@ _OTHER_NAMES = {
     "adamwtorchfused": "adamw",
     "adamwbnb8bit": "adamw_8bit",
     "pagedadamw32bit": "adamw",
+    "galoreadamw": "galore",
+    "apolloadamw": "apollo",
 }
-"""LMFlow's and Transformers' names, lowercased and without separators -> the name to suggest."""
+"""Other libraries' names, lowercased and without separators -> the name to suggest."""
 
 
 def is_own_optimizer(name: str) -> bool:
@@ -360,12 +365,29 @@ def is_own_optimizer(name: str) -> bool:
 def get_optimizer_spec(name: str) -> OptimizerSpec:
     """Returns an optimizer's properties, without importing it. Raises ConfigError for an unknown name."""
     if is_own_optimizer(name):
-        return OptimizerSpec(name, source="", options={}, from_full_weight="anything")
+        return OptimizerSpec(name, source="", options={}, from_full_weight="anything", counters=_COUNT)
     if name not in OPTIMIZERS:
-        spelled = _OTHER_NAMES.get(re.sub(r"[-_]", "", name.lower()), name.lower())
+        spelled = _find_built_in(name) or name.lower()
         remedy = f"{suggest_name(spelled, OPTIMIZERS)} For your own, write file.py:Class or package.module:Class."
         raise ConfigError("optimizer.name", f"{name!r} is not an optimizer.", remedy)
     return OPTIMIZERS[name]
+
+
+@contextmanager
+def suggest_built_in(name: str) -> Iterator[None]:
+    """Adds advice to a ConfigError about a user's optimizer, if raylm has one with the same name as its class."""
+    try:
+        yield
+    except ConfigError as error:
+        built_in = _find_built_in(re.split(r"[:.]", remove_fingerprint(name))[-1])
+        if is_own_optimizer(name) and built_in and "optimizer=" not in error.remedy:
+            error.replace_remedy(f"Set optimizer={built_in} to use the built-in version. {error.remedy}".strip())
+        raise
+
+
+def _find_built_in(name: str) -> str | None:
+    names = {known.replace("_", ""): known for known in OPTIMIZERS} | _OTHER_NAMES
+    return names.get(re.sub(r"[-_]", "", name.lower()))
 
 
 def supports_strategy(name: str, strategy: str) -> bool:

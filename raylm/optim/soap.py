@@ -17,7 +17,7 @@ _FROM_GROUP = ("precondition_frequency", "shampoo_beta")
 
 class Soap(SOAP):
     """SOAP (arXiv:2409.11321, Algorithm 3). As in the authors' code, a parameter's first step only computes its bases.
-    Wrap this class in `count_per_parameter`, because it counts steps per group."""
+    It needs `count_per_parameter`, because it counts steps per group."""
 
     @torch.no_grad()
     def step(self, closure: None = None) -> None:

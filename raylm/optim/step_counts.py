@@ -1,75 +1,68 @@
 """Counts steps per parameter for optimizers that count them per group.
 
 A group's count is wrong when its parameters have taken different numbers of steps (LISA), and is lost when state is
-saved or sharded by parameter. We keep the counters in each parameter's state instead, as 0-d float64 tensors in host
-memory. Each step splits the groups so that a group's parameters share the same values. This can go once
-pytorch-optimizer counts per parameter; 4.1.0 doesn't.
+saved or sharded by parameter. We keep the counters in each parameter's state instead. Each step works on copies of the
+groups, split so that a group's parameters share the same values. Groups without these counters are never split.
 """
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from functools import lru_cache
 from typing import Any
 
-import torch
+from torch import Tensor
+from torch.optim import Optimizer
+
+from raylm.errors import ConfigError
+
+_PREFIX = "group_"
+"""Starts a counter's key in a parameter's state, where the optimizer may have a `step` of its own."""
+
+
+def count_per_parameter(optimizer: Optimizer, names: tuple[str, ...]) -> None:
+    """Makes a new optimizer store the given numeric group values, such as `step`, per parameter. If it changes any
+    other value in a group, except `lr`, its `step()` raises ConfigError, because that change would be lost."""
+    optimizer.__class__ = _make_subclass(type(optimizer), names)
+    for group in optimizer.param_groups:
+        group["raylm_peak_lr"] = group["lr"]
 
 
 @lru_cache
-def count_per_parameter(cls: type[torch.optim.Optimizer], names: tuple[str, ...]) -> type[torch.optim.Optimizer]:
-    """Returns an optimizer subclass that stores the given numeric group values, such as `step`, per parameter."""
-    return type(cls.__name__, (_CountsPerParameter, cls), {"_counters": names})
+def _make_subclass(cls: type[Optimizer], names: tuple[str, ...]) -> type[Optimizer]:
+    def step(self: Optimizer, closure: None = None) -> None:
+        with _use_subgroups(self, names):
+            cls.step(self)
+
+    return type(cls.__name__, (cls,), {"step": step})
 
 
-class _CountsPerParameter:
-    """Mixin that overrides methods of the library's class."""
+@contextmanager
+def _use_subgroups(optimizer: Optimizer, names: tuple[str, ...]) -> Iterator[None]:
+    groups = optimizer.param_groups
+    originals = [subgroup for group in groups for subgroup in _split(optimizer, group, names)]
+    subgroups = [dict(original) for original in originals]
+    optimizer.param_groups = subgroups
+    if hasattr(optimizer, "base_lrs"):  # AdaBound has one for each group
+        optimizer.base_lrs = [subgroup["raylm_peak_lr"] for subgroup in subgroups]
+    try:
+        yield
+    finally:
+        optimizer.param_groups = groups
+    for subgroup, original in zip(subgroups, originals, strict=True):
+        for name in subgroup.keys() - {"lr", *names}:
+            if subgroup[name] is not original.get(name) and subgroup[name] != original.get(name):
+                problem = f"{type(optimizer).__name__} changed group[{name!r}], which a checkpoint can't save."
+                raise ConfigError("optimizer.name", problem, "Keep it in self.state[p], or use another optimizer.")
+        counts = {_PREFIX + name: subgroup[name] for name in names if name in subgroup}
+        for parameter in subgroup["params"]:
+            if counts and parameter.grad is not None:
+                optimizer.state[parameter].update(counts)
 
-    _counters: tuple[str, ...]
-    param_groups: list[dict[str, Any]]
-    state: dict[torch.Tensor, dict[str, Any]]
-    defaults: dict[str, Any]
 
-    def __init__(self, *arguments: Any, **options: Any) -> None:
-        super().__init__(*arguments, **options)
-        for group in self.param_groups:
-            group["peak_lr"] = group["lr"]
-
-    @torch.no_grad()
-    def step(self, closure: None = None) -> None:
-        """Performs one step. Parameters without a gradient keep their state."""
-        groups = self.param_groups
-        subgroups = [subgroup for group in groups for subgroup in self._split(group)]
-        self.param_groups = subgroups
-        if hasattr(self, "base_lrs"):  # AdaBound has one for each group
-            self.base_lrs = [subgroup["peak_lr"] for subgroup in subgroups]
-        try:
-            super().step()  # type: ignore[misc]
-        finally:
-            self.param_groups = groups
-        for subgroup in subgroups:
-            for parameter in subgroup["params"]:
-                state = self.state[parameter]
-                for name in self._counters:
-                    if name in state:
-                        state[name].fill_(subgroup[name])
-                    else:
-                        state[name] = torch.tensor(float(subgroup[name]), dtype=torch.float64)
-
-    def _split(self, group: dict[str, Any]) -> list[dict[str, Any]]:
-        members: dict[tuple[float, ...], list[torch.Tensor]] = {}
-        for parameter in group["params"]:
-            if parameter.grad is not None:
-                members.setdefault(self._get_counts(parameter), []).append(parameter)
-        return [
-            {**group, **dict(zip(self._counters, counts, strict=True)), "params": parameters}
-            for counts, parameters in members.items()
-        ]
-
-    def _get_counts(self, parameter: torch.Tensor) -> tuple[float, ...]:
-        state = self.state.get(parameter, {})
-        counts = []
-        for name in self._counters:
-            if name not in state:
-                counts.append(self.defaults.get(name, 0))
-                continue
-            state[name] = state[name].cpu()  # restored state may be on the device
-            value = float(state[name])
-            counts.append(int(value) if name == "step" else value)
-        return tuple(counts)
+def _split(optimizer: Optimizer, group: dict[str, Any], names: tuple[str, ...]) -> list[dict[str, Any]]:
+    members: dict[tuple[tuple[str, float], ...], list[Tensor]] = {}
+    for parameter in group["params"]:
+        state = optimizer.state.get(parameter, {})
+        counts = tuple((name, state[_PREFIX + name]) for name in names if _PREFIX + name in state)
+        members.setdefault(counts, []).append(parameter)
+    return [{**group, **dict(counts), "params": parameters} for counts, parameters in members.items()]

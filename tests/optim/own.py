@@ -36,8 +36,40 @@ class Sgd(Stateful):
         return p.grad
 
 
+class CountsSteps(Sgd):
+    """Counts steps in its groups, and has a `step` of its own in each weight's state."""
+
+    def step(self):
+        for group in self.param_groups:
+            group["step"] = group.get("step", 0) + 1
+        super().step()
+
+    def compute_direction(self, group, p):
+        self.state[p]["step"] = self.state[p].get("step", 0) + 2
+        return p.grad * self.state[p]["step"] / group["step"] ** 2
+
+
+class SwitchesLate(CountsSteps):
+    def compute_direction(self, group, p):
+        if group["step"] == 20:
+            group["phase"] = "late"
+        return p.grad
+
+
+class NeedsRank(Sgd):
+    """Only updates as many rows as its group's rank, if there is one."""
+
+    def __init__(self, params, lr, **defaults):
+        Optimizer.__init__(self, params, {"lr": lr, **defaults})
+
+    def compute_direction(self, group, p):
+        direction = p.grad.clone()
+        direction[group.get("rank", len(p)) :] = 0
+        return direction
+
+
 class CountsInGroup(Sgd):
-    """The count matters only after the toy steps."""
+    """Counts updated weights instead of steps. The count matters only after the toy steps."""
 
     def compute_direction(self, group, p):
         group["step"] = group.get("step", 0) + 1

@@ -16,7 +16,7 @@ from torch import Tensor, nn
 from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError, RaylmError
 from raylm.optim.build import build_optimizer, list_arguments, load_optimizer_class
-from raylm.optim.registry import is_own_optimizer
+from raylm.optim.registry import is_own_optimizer, suggest_built_in
 from raylm.runs.checkpoints.state import EMA, collect_state, restore_state
 from raylm.training.strategies.base import select_trained
 from raylm.training.strategies.sharded_optimizer import OneRankOptimizer, ParameterShard
@@ -26,6 +26,7 @@ from raylm.utils.display import warn_once
 logger = logging.getLogger(__name__)
 
 _RATE = 0.01
+_MAX_GRAD_NORM = 10.0
 _SCHEDULE = (1.0, 0.9, 0.8, 0.7, 0.6, 0.5, 0.4, 0.3)
 _FROZEN_STEPS = (2, 3)
 _RESUMED_STEP = 5
@@ -37,12 +38,22 @@ _BASICS = (
     "one-dimensional weights."
 )
 _USE_STATE = "Keep all that outlasts a step in self.state[p], as tensors or numbers, and create it in step()."
+_USE_LOW_RANK = "Set optimizer=galore or optimizer=apollo, which are built in and take optimizer.options.rank."
+_HIDDEN_STATE = {
+    "SWATS": "records its switch to SGD in a group, which checkpoints don't save",
+    "SCIONLight": "keeps its momentum in the gradients, which raylm clears after each step",
+}
+"""Classes of pytorch_optimizer whose problem a few toy steps can't reveal."""
 
 
 def check_own_optimizer(config: TrainConfig) -> None:
     """Raises ConfigError if a user's optimizer would train differently in this run than in a plain PyTorch loop."""
-    if not is_own_optimizer(config.optimizer.name):
-        return
+    if is_own_optimizer(config.optimizer.name):
+        with suggest_built_in(config.optimizer.name):
+            _rehearse(config)
+
+
+def _rehearse(config: TrainConfig) -> None:
     with _refuse(config, "doesn't work in a plain loop", _BASICS):
         plain = _PlainLoop(config)
         _check_kind(config, plain.optimizer)
@@ -50,6 +61,8 @@ def check_own_optimizer(config: TrainConfig) -> None:
         expected = plain.train()
         if not expected.isfinite().all():
             raise _MismatchError("a few toy steps gave weights that aren't finite")
+    with _refuse(config, "would train without its low-rank projection", _USE_LOW_RANK):
+        _check_needs_no_rank(config, expected)
     with _refuse(config, "can't be saved in a checkpoint", _USE_STATE):
         _check_state(plain.optimizer, attributes)
     with _refuse(config, "changes when raylm builds it", f"{_USE_STATE} Read settings from each group."):
@@ -107,6 +120,21 @@ def _check_kind(config: TrainConfig, optimizer: object) -> None:
     if hasattr(optimizer, "train") and hasattr(optimizer, "eval"):
         problem = f"{_get_name(config)} has train() and eval() modes, which raylm doesn't switch."
         raise ConfigError("optimizer.name", problem, "Use schedulefree_adamw or schedulefree_sgd.")
+    if type(optimizer).__module__.startswith("pytorch_optimizer.") and type(optimizer).__name__ in _HIDDEN_STATE:
+        problem = f"{_get_name(config)} {_HIDDEN_STATE[type(optimizer).__name__]}."
+        raise ConfigError("optimizer.name", problem, "Use another optimizer.")
+
+
+def _check_needs_no_rank(config: TrainConfig, expected: Tensor) -> None:
+    """Raises _MismatchError if a `rank` in the groups changes what the optimizer does. Without one, classes such as
+    GaLore silently fall back to AdamW."""
+    loop = _PlainLoop(config)
+    for group in loop.optimizer.param_groups:
+        group.setdefault("rank", 2)
+    try:
+        _compare(loop.train(), expected)
+    except Exception as error:  # it may look for more settings once it finds a rank
+        raise _MismatchError("it only projects parameter groups that have a rank") from error
 
 
 def _check_state(optimizer: torch.optim.Optimizer, before: Mapping[str, object]) -> None:
@@ -114,7 +142,11 @@ def _check_state(optimizer: torch.optim.Optimizer, before: Mapping[str, object])
 
     Such state may matter only after hundreds of steps, so comparing a few toy steps wouldn't reveal it.
     """
-    for name, value in _describe_attributes(optimizer).items():
+    after = _describe_attributes(optimizer)
+    counts = [group.get("step") for group in optimizer.param_groups]
+    if all(isinstance(count, int) and count == len(_SCHEDULE) for count in counts):
+        del after["group['step']"]  # the run keeps a plain step count per parameter
+    for name, value in after.items():
         if value != before.get(name):
             raise _MismatchError(f"step() changes {name}")
     for key, slots in optimizer.state.items():
@@ -187,11 +219,12 @@ class _PlainLoop:
     def train(self, *, freezes: bool = False, schedule: Sequence[float] = _SCHEDULE) -> Tensor:
         """Returns (steps, weights, 128): how far each weight has moved after each step."""
         initial = self._flatten()
+        max_norm = min(self.config.max_grad_norm, _MAX_GRAD_NORM)
         moves = []
         for step, factor in enumerate(schedule):
             torch.manual_seed(step)
             noise = torch.randn(initial.shape)
-            gradients = (initial + noise) / (initial + noise).norm() / (1 + step % 3)  # as after clipping
+            gradients = max_norm * (initial + noise) / (initial + noise).norm() / (1 + step % 3)  # as after clipping
             frozen = {_SECOND_BLOCK} if freezes and step in _FROZEN_STEPS else set()
             self.prepare(step, frozenset(self.weights.keys() - frozen))
             for group, rate in zip(self.optimizer.param_groups, self.rates, strict=True):
