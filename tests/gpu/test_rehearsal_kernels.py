@@ -17,7 +17,7 @@ from raylm.config.trainer import OptimizerConfig
 from raylm.data.batching.batch import collate
 from raylm.errors import ModelError
 from raylm.optim.build import build_optimizer
-from raylm.optim.registry import OPTIMIZERS, get_optimizer_spec
+from raylm.optim.registry import OPTIMIZERS
 from raylm.runs.checkpoints.state import collect_state, restore_state
 from raylm.training.strategies.sharded_optimizer import RangeOptimizer
 from raylm.utils.device import autocast
@@ -240,8 +240,7 @@ def find_misplaced_state(rank: int, world_size: int) -> list[tuple[str, str]]:
             sharded.set_ranges({key: (0, shape.numel()) for key, shape in shapes.items()})
             sharded.load({key: value for key, value in saved.items() if not value.ndim})
             restored = list(collect_state(named, resumed).items())
-            if not get_optimizer_spec(name).counters:  # these move their scalars to the CPU in the next step
-                restored += [(key, found.values) for key, found in sharded.collect_ranges().items()]
+            restored += [(key, found.values) for key, found in sharded.collect_ranges().items()]
             misplaced += [(name, key) for key, value in restored if value.device != created[key].device]
     return misplaced
 
