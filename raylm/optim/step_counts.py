@@ -22,7 +22,8 @@ _PREFIX = "group_"
 def count_per_parameter(optimizer: Optimizer, names: tuple[str, ...]) -> None:
     """Makes a new optimizer store the given numeric group values, such as `step`, per parameter. If it changes any
     other value in a group, except `lr`, its `step()` raises ConfigError, because that change would be lost."""
-    optimizer.__class__ = _make_subclass(type(optimizer), names)
+    base: type = type(optimizer)
+    optimizer.__class__ = _make_subclass(base, names)
     for group in optimizer.param_groups:
         group["raylm_peak_lr"] = group["lr"]
 
