@@ -95,8 +95,8 @@ def add_evaluation_to_run(
 ) -> None:
     """Saves the verdicts and each task's first answers in the run, if they compare it with its base model.
 
-    Rows that the user named may be private, so they never go to a bucket or to another user's folder. A read-only or
-    damaged run only warns.
+    A bucket or another user's folder only gets the verdicts on the run's own validation set, and never the rows: a
+    stranger's run could name any of the user's files. A read-only or damaged run only warns.
     """
     if not (model.run and model.step and _is_before_and_after(explicit, model)):
         return
@@ -112,7 +112,7 @@ def add_evaluation_to_run(
         is_own_folder = isinstance(run, Path) and run.stat().st_uid == os.geteuid()
         is_overwritten = read_start_time(run) != model.ancestors[0].started
         if (is_own_folder or not has_users_rows) and not is_overwritten:
-            update_run_report(model.run, evaluation)
+            update_run_report(model.run, evaluation if is_own_folder else evaluation.model_copy(update={"answers": []}))
     except (RaylmError, OSError, ValueError) as error:
         logger.warning("The results couldn't be added to the run's own report: %s", error)
 

@@ -100,7 +100,9 @@ def _search_run(run: RunDir, tasks: Mapping[str, EvaluatedRows], address: str | 
     check_locations(run.store, config.model, config.data.train)
     model = TokenizerSource(config.model.path, config.model.path, config.model.revision)
     use = Use.PROMPTS if config.objective.is_online else Use.EXAMPLES
-    dataset = open_dataset(config.data.train, use, "the run's data.train", config=config.data, model=model)
+    # Rows are copied into the cache, so a stranger's run mustn't choose where it is.
+    settings = config.data.model_copy(update={"cache": bool(config.data.cache)})
+    dataset = open_dataset(config.data.train, use, "the run's data.train", config=settings, model=model)
     with open_texts(dataset, address=address) as texts:
         _check_unchanged(run, stages, texts.digest_source, num_files=len(dataset.files))
         logger.info("%s: searching its training rows for near duplicates", run.store)

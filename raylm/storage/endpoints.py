@@ -18,7 +18,7 @@ TRUSTED_VARIABLE = "RAYLM_TRUSTED_URLS"
 _ALWAYS_SAFE = ("", HUB_SCHEME, *WEB_SCHEMES)
 """The Hub's host comes from HF_ENDPOINT, and requests for web files carry no credentials."""
 _BUCKET = re.compile(r"(anonymous@)?[a-z0-9][a-z0-9._-]*")
-_SAME_PROVIDER = re.compile(r"|region=[a-z]+(-[a-z]+)+-[0-9]|retry_limit_seconds=[0-9]+|scheme=https")
+_SAME_PROVIDER = re.compile(r"|region=(auto|[a-z]+(-[a-z]+)+-[0-9])|retry_limit_seconds=[0-9]+|scheme=https")
 """Options that can't lead to another provider, or to plain HTTP."""
 
 
@@ -56,7 +56,7 @@ def explain_unnamed(location: str) -> tuple[str, str]:
         return f"names {hide_secrets(location)!r}, which would read your environment variables.", "Write the full path."
     endpoint = hide_secrets(with_key(location, ""))
     problem = f"names {endpoint!r}, which isn't in {TRUSTED_VARIABLE} and would get your storage credentials."
-    return problem, "If it's yours, add it to that environment variable."
+    return problem, "If it's yours, add it to that environment variable (on a cluster, on every node)."
 
 
 def _find_endpoint(url: str) -> _Endpoint:

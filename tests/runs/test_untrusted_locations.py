@@ -1,20 +1,24 @@
 """No command opens storage that only a stranger's model, run or sweep names."""
 
 import json
+import os
 import shutil
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 import raylm
 from raylm.cli.entry import main
 from raylm.errors import ModelError, RaylmError, RunDirError
+from raylm.evaluation import page
 from raylm.models.files.export_record import RECORD_FILE
+from raylm.reports.run_evaluation import read_run_evaluation
 from raylm.runs.attempts import ATTEMPTS_FILE
 from raylm.runs.resolve import resolve_model
-from raylm.runs.run_dir import CONFIG_FILE
+from raylm.runs.run_dir import CONFIG_FILE, RunDir
 from raylm.storage.endpoints import TRUSTED_VARIABLE
 from raylm.tuning.trials import Trial, write_trial
 from tests.support import in_process
@@ -123,6 +127,31 @@ def test_commands_that_can_do_without_the_training_data_still_work(
     (search,) = _evaluate(run).near_duplicates.rows["validation"].values()
     assert TRUSTED_VARIABLE in search.problem
     assert opened == []
+
+
+def test_a_runs_cache_is_never_used(run: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    opened = watch_storage(monkeypatch)
+    settings = json.loads((run / ATTEMPTS_FILE).read_text())["settings"]
+    for cache in (ONE_OF_EACH[0], str(tmp_path / "strangers")):
+        settings["data"]["cache"] = cache
+        edit_json(run / ATTEMPTS_FILE, settings=settings)
+        (search,) = _evaluate(run).near_duplicates.rows["validation"].values()
+        assert not search.problem
+        assert raylm.explain(run, step=1)
+    assert (opened, (tmp_path / "strangers").exists()) == ([], False)
+
+
+def test_only_the_users_own_run_gets_the_evaluated_rows(
+    run: Path, trained: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    private = tmp_path / "private.jsonl"
+    private.write_text(json.dumps({"prompt": "hunter2", "response": "yes"}))
+    replace_everywhere(run, trained.with_name("validation.jsonl"), str(private))
+    for user, is_own in ((os.geteuid() + 1, False), (os.geteuid(), True)):
+        monkeypatch.setattr(page, "os", SimpleNamespace(path=os.path, geteuid=lambda user=user: user))
+        raylm.evaluate(run, output=tmp_path / "evaluation", max_tokens=2)
+        assert read_run_evaluation(RunDir(run)).verdicts
+        assert any(b"hunter2" in file.read_bytes() for file in run.glob("*.*")) == is_own
 
 
 def test_a_models_config_cannot_name_its_origin(run: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -30,7 +30,7 @@ def test_no_hostile_url_is_named() -> None:
     "location",
     [
         *("org/model", "/models/base", "hf://org/rows", f"https://{STRANGER}/rows.jsonl"),
-        *("s3://other.bucket/base", "s3://other/base?region=eu-west-1", "gs://other/base", "gcs://anonymous@other/a"),
+        *("s3://other.bucket/base", "s3://other/base?region=auto", "gs://other/base", "gcs://anonymous@other/a"),
     ],
 )
 def test_the_default_endpoints_need_no_naming(location: str) -> None:
