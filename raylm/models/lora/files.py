@@ -176,6 +176,8 @@ def adopt_adapter_settings(config: LoraConfig) -> LoraConfig:
     for key in sorted(config.model_fields_set & settings.keys()):
         value = getattr(config, key)
         comparable = tuple(sorted(value)) if isinstance(value, tuple) else value
+        if key == "modules_to_save" and adapter_config.get("ensure_weight_tying") and {*value} < {*settings[key]}:
+            continue  # either tied name stands for both
         if comparable != settings[key] and not (value == "auto" and settings[key]):
             shown = list(settings[key]) if isinstance(settings[key], tuple) else settings[key]
             raise ModelError(

@@ -126,8 +126,8 @@ def test_two_ranks_train_what_one_does(strategy: str, kind: str, precision: str,
 def test_the_adapter_trains_on_but_is_not_served(kind: str, layers: list[str], tmp_path: Path) -> None:
     base = build_base(kind, tmp_path / "base")
     data = configure_sft(base, tmp_path / "first")
-    settings = {**data, "data.eval": data["data.train"], "precision": "fp32"}
-    in_process.train(settings, {"modules_to_save": layers})
+    settings = {**data, "data.eval": data["data.train"], "precision": "fp32", "modules_to_save": layers[:1]}
+    in_process.train(settings)
     in_process.train(settings, {"output": tmp_path / "second", "lora.adapter": tmp_path / "first"})
     first, second = (
         [line["eval/loss"] for line in read_metrics(tmp_path / run) if "eval/loss" in line]
