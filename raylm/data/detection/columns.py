@@ -115,6 +115,8 @@ def suggest_columns(rows: Rows, keys: Sequence[str], *, content: Collection[str]
     if any(is_messages(values[name]) for name in texts):
         return {"messages": texts[0]} if len(texts) == 1 else {}
     short = [name for name in names if name not in texts and _is_short_turn(name, values[name])]
+    if len(short) > len(keys) - len(texts) > 0:
+        return {}  # several labels, and nothing says which to learn
     short.sort(key=lambda name: len(str(values[name])), reverse=True)
     texts += short[: max(0, len(keys) - len(texts))]
     if len(texts) == 1 and "response" in keys and _read_role(texts[0]) in (CONTEXT, OTHER):

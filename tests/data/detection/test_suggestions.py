@@ -91,6 +91,7 @@ def test_any_name_survives_the_shell_and_yaml(name: str, train: Any, tmp_path: P
         {"question": QUESTION, "good_answer": ANSWER, "bad_answer": BAD},
         {"prompt": QUESTION, "response": BAD, "label": False},
         {**chat(QUESTION, ANSWER), "context": CONTEXT},
+        {"body": QUESTION, "team": "billing", "priority": "high"},
     ],
     ids=name_of,
 )
