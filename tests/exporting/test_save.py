@@ -131,7 +131,7 @@ def test_lora_merged_equals_the_adapter_on_its_base(tiny_model_dir: Path, tmp_pa
 def test_lora_targets_that_match_nothing_are_named(tiny_model_dir: Path) -> None:
     with pytest.raises(ModelError, match="W_pack match no linear module of the model"):
         add_lora(_load(tiny_model_dir), LoraConfig(target_modules=("q_proj", "W_pack")), seed=0)
-    with pytest.raises(ModelError, match="lm_head is the output layer"):  # it would stay untrained without a word
+    with pytest.raises(ModelError, match="modules_to_save"):  # it would stay untrained without a word
         add_lora(_load(tiny_model_dir), LoraConfig(target_modules=("q_proj", "lm_head")), seed=0)
 
 

@@ -139,7 +139,7 @@ def test_the_run_of_a_model_is_found_also_after_a_move(tmp_path: Path, capsys: p
     assert main(["runs", str(tmp_path / "runs"), "--of", str(model)]) == 0
     assert capsys.readouterr().out == f"{run}  step 3\n"
     assert main(["runs", str(model), "--of", str(model)]) == 2
-    assert "/former/place: produced" in capsys.readouterr().err
+    assert "error: place: produced" in capsys.readouterr().err
     assert main(["runs", str(tmp_path / "runs"), "--of", str(run)]) == 2
 
 
