@@ -145,9 +145,9 @@ def run_raylm(objective: str, folder: str, steps: int, pairs: int) -> None:
     from raylm.objectives.module import LossModule
     from raylm.objectives.roles import make_policy_use
     from raylm.optim.build import build_optimizer
-    from raylm.training.callbacks.reference import ReferenceLogProbs
-    from raylm.training.step import train_step
-    from raylm.training.strategies.base import SingleStrategy
+    from raylm.trainer.callbacks.reference import ReferenceLogProbs
+    from raylm.trainer.step import train_step
+    from raylm.trainer.strategies.base import SingleStrategy
 
     torch.set_num_threads(count_cores())
     cpu = torch.device("cpu")

@@ -235,10 +235,10 @@ def open_run(piece: CachedPiece, num_copies: int, settings: Mapping[str, int]) -
     """Starts a run of about one epoch over copies of a piece, as `raylm.train` does, but without workers."""
     import ray
 
+    from raylm.trainer.job import Resources
     from raylm.training import attempt
     from raylm.training.data.datasets import prepare_data
     from raylm.training.data.feeder import run_feeder
-    from raylm.training.job import Resources
     from raylm.training.resolve import resolve
     from tests.support.auto import choose_cpu_layout
 

@@ -35,14 +35,14 @@ from raylm.objectives.build import make_module
 from raylm.optim.build import build_optimizer
 from raylm.optim.registry import OPTIMIZERS, get_optimizer_spec
 from raylm.runs.run_dir import RunDir
+from raylm.trainer.callbacks.ema import use_averaged_weights
+from raylm.trainer.callbacks.evaluation import evaluate
+from raylm.trainer.callbacks.hessian import HessianEstimate
+from raylm.trainer.job import WorkerJob
+from raylm.trainer.loop import train_loop
+from raylm.trainer.strategies.base import SingleStrategy
 from raylm.training.callbacks import Run
-from raylm.training.callbacks.ema import use_averaged_weights
-from raylm.training.callbacks.evaluation import evaluate
-from raylm.training.callbacks.hessian import HessianEstimate
-from raylm.training.job import WorkerJob
 from raylm.training.resolve import resolve_learning_rate
-from raylm.training.strategies.base import SingleStrategy
-from raylm.training.worker.loop import train_loop
 
 SMOLLM2 = "HuggingFaceTB/SmolLM2-135M-Instruct"
 CPU = torch.device("cpu")

@@ -78,11 +78,11 @@ def _work(method: str, options: argparse.Namespace) -> None:
     from raylm.models.lora.apply import add_lora
     from raylm.objectives.module import LossModule
     from raylm.optim.build import build_optimizer
+    from raylm.trainer.callbacks.evaluation import evaluate
+    from raylm.trainer.callbacks.lisa import Lisa
+    from raylm.trainer.step import train_step
+    from raylm.trainer.strategies.base import SingleStrategy
     from raylm.training.callbacks import Run
-    from raylm.training.callbacks.evaluation import evaluate
-    from raylm.training.callbacks.lisa import Lisa
-    from raylm.training.step import train_step
-    from raylm.training.strategies.base import SingleStrategy
 
     torch.set_num_threads(options.threads)
     device = torch.device("cpu")

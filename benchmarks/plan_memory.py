@@ -140,9 +140,9 @@ def _work(options: argparse.Namespace) -> None:
     from raylm.objectives.load import load_weights
     from raylm.objectives.roles import make_policy_use
     from raylm.optim.build import build_optimizer
-    from raylm.training.callbacks.lisa import Lisa
-    from raylm.training.step import train_step
-    from raylm.training.strategies.build import build_strategy
+    from raylm.trainer.callbacks.lisa import Lisa
+    from raylm.trainer.step import train_step
+    from raylm.trainer.strategies.build import build_strategy
 
     torch.set_num_threads(1)
     config = load_config(TrainConfig, json.loads(options.work))
@@ -152,7 +152,7 @@ def _work(options: argparse.Namespace) -> None:
         dist.init_process_group("gloo", store=store, rank=options.rank, world_size=world)
         dist.all_reduce(torch.zeros(8))
     if config.strategy == "deepspeed":
-        from raylm.training.strategies.deepspeed import init_deepspeed
+        from raylm.trainer.strategies.deepspeed import init_deepspeed
 
         init_deepspeed(torch.device("cpu"))
     if config.training.method == "lora":

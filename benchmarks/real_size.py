@@ -42,7 +42,7 @@ DATA = Path(measure.DATA).resolve()
 RUN = RunDir(Path("run"))
 SMOLLM = "HuggingFaceTB/SmolLM2-1.7B-Instruct"
 AFTER_TRAINING = (Phase.EXPORTING, Phase.SENDING_METRICS, Phase.DONE)
-IDLE_PROGRAM = "import time, peft, raylm.training.run, raylm.training.worker.main; time.sleep(1)"
+IDLE_PROGRAM = "import time, peft, raylm.training.run, raylm.trainer.main; time.sleep(1)"
 
 
 @dataclass(frozen=True)

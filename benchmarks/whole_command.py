@@ -325,7 +325,7 @@ def warm_up(lmflow_python: str | None = None, llamafactory_python: str | None = 
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
     compileall.compile_dir(ROOT / "raylm", quiet=1)  # it imports most of its modules lazily
     trainers = {
-        "raylm": (sys.executable, "raylm.training.worker.main"),
+        "raylm": (sys.executable, "raylm.trainer.main"),
         "LMFlow": (lmflow_python, "lmflow.pipeline.auto_pipeline"),
         "LLaMA-Factory": (llamafactory_python, "llamafactory.train.tuner"),
     }

@@ -45,14 +45,14 @@ from raylm.config.deepspeed import build_deepspeed_config
 from raylm.data.batching.batch import collate
 from raylm.objectives import cross_entropy
 from raylm.optim.build import build_optimizer
-from raylm.training.step import train_step
-from raylm.training.strategies.base import Strategy
-from raylm.training.strategies.deepspeed import DeepspeedStrategy, init_deepspeed
-from raylm.training.strategies.fsdp import FsdpStrategy
+from raylm.trainer.step import train_step
+from raylm.trainer.strategies.base import Strategy
+from raylm.trainer.strategies.deepspeed import DeepspeedStrategy, init_deepspeed
+from raylm.trainer.strategies.fsdp import FsdpStrategy
 from raylm.utils.dtypes import DTYPES
 from tests.support.ranks import Ranks
 from tests.support.tiny_model import build_tokenizer
-from tests.training.support import CPU, load_module, make_config
+from tests.trainer.support import CPU, load_module, make_config
 
 TIMED_MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 TIMED_TOKENS = 256

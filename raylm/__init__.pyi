@@ -81,9 +81,9 @@ from .sdk.weights import merge_adapter as merge_adapter
 from .sdk.weights import push_to_hub as push_to_hub
 from .serving.deploy import Deployment as Deployment
 from .serving.server import Endpoint as Endpoint
-from .training.callbacks.base import Callback as Callback
-from .training.callbacks.base import Run as Run
-from .training.callbacks.base import StepResult as StepResult
+from .trainer.callbacks.base import Callback as Callback
+from .trainer.callbacks.base import Run as Run
+from .trainer.callbacks.base import StepResult as StepResult
 from .training.planning.plan import Plan as Plan
 from .training.result import TrainResult as TrainResult
 from .tuning.results import SweepResult as SweepResult

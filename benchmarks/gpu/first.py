@@ -38,9 +38,9 @@ from raylm.models.attention.packed import resolve_attention
 from raylm.models.structure import get_decoder_blocks
 from raylm.objectives.build import make_module
 from raylm.optim.build import build_optimizer
-from raylm.training.step import train_step
-from raylm.training.strategies.base import Strategy
-from raylm.training.strategies.build import build_strategy
+from raylm.trainer.step import train_step
+from raylm.trainer.strategies.base import Strategy
+from raylm.trainer.strategies.build import build_strategy
 from raylm.utils.device import measure_memory, measure_peak_flops
 
 GPU = torch.device("cuda", 0)

@@ -43,12 +43,12 @@ from raylm.data.batching.batch import collate
 from raylm.models.load import load_model_config, select_attention
 from raylm.objectives.build import make_module
 from raylm.optim.build import build_optimizer
-from raylm.training.callbacks.lisa import Lisa
+from raylm.trainer.callbacks.lisa import Lisa
+from raylm.trainer.step import train_step
+from raylm.trainer.strategies.build import build_strategy
 from raylm.training.data.workload import MicroBatchShape
 from raylm.training.planning.estimator import MemoryEstimator
 from raylm.training.planning.memory import Memory
-from raylm.training.step import train_step
-from raylm.training.strategies.build import build_strategy
 from raylm.utils.device import measure_memory
 
 GIB = 2**30

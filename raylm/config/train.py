@@ -385,7 +385,7 @@ class TrainConfig(BaseConfig):
         return self.strategy == "fsdp" or (self.strategy == "deepspeed" and self.deepspeed.stage == 3)
 
     def offloads_master_weights(self, precision: str) -> bool:
-        """Returns whether LISA offloads its frozen blocks' master weights (training/strategies/master_weights.py).
+        """Returns whether LISA offloads its frozen blocks' master weights (trainer/strategies/master_weights.py).
 
         DeepSpeed's flat buffers cannot change their data type. With `fsdp.cpu_offload`, the blocks are in host memory
         anyway.

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 
 class TeacherModel(Protocol):
-    """The teacher as the objective uses it. training/callbacks/teacher.py loads it."""
+    """The teacher as the objective uses it. trainer/callbacks/teacher.py loads it."""
 
     def compute_states(self, batch: PackedBatch) -> AbstractContextManager[tuple[Tensor, OutputLayer]]:
         """Provides the teacher's last hidden states (see Objective) and its output layer within a block."""

@@ -1,6 +1,6 @@
 """Computes gradients for a short test batch in different ways, and reduces them to comparable sketches.
 
-training/callbacks/gradient_check.py decides which ways to compare. Two full sets of gradients would need more memory
+trainer/callbacks/gradient_check.py decides which ways to compare. Two full sets of gradients would need more memory
 than a step, so each gradient G is reduced to the sketch L^T G R, where L and R are fixed matrices of random signs. A
 sketch is linear in G: the sketches of sequences and of shards can be added, and the distance between two sketches
 estimates the distance between their gradients, within about a quarter.

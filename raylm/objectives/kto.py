@@ -19,7 +19,7 @@ class KtoObjective:
 
     The loss is weight x (1 - sigmoid(beta (r - z))) for a good completion, and weight x (1 - sigmoid(beta (z - r))) for
     a bad one. r is the log-probability ratio to the reference model, and z is the baseline, an estimate of the
-    KL divergence (training/callbacks/kto.py).
+    KL divergence (trainer/callbacks/kto.py).
     """
 
     metrics: tuple[str, ...] = KtoSettings.METRICS

@@ -110,7 +110,7 @@ class Sophia(UpdateRule):
     """Sophia-G (arXiv:2305.14342, Algorithm 3), with the Gauss-Newton-Bartlett estimator (Algorithm 2).
 
     Updates are clipped to the learning rate wherever momentum exceeds gamma x curvature. To estimate the curvature,
-    training/callbacks/hessian.py sets `num_sampled_labels` and takes a step with the mean loss's gradients over those
+    trainer/callbacks/hessian.py sets `num_sampled_labels` and takes a step with the mean loss's gradients over those
     labels. That step changes only the estimate.
     """
 

@@ -71,7 +71,7 @@ class Attempt:
     unordered_rows: str = ""
     """Digest of the training rows in any order. Empty for data with several windows."""
     score_name: str = ""
-    """`checkpoint.metric` with a digest of what it's measured on (training/resume/score_name.py)."""
+    """`checkpoint.metric` with a digest of what it's measured on (training/score_name.py)."""
     uses_fallback_template: bool = False
     """Whether it trains a model without a chat template on conversations, so that the export needs the fallback."""
     origin: str | None = None

@@ -1,4 +1,4 @@
-"""Reads which rows each step trained on, and their losses. training/callbacks/row_log.py writes the records.
+"""Reads which rows each step trained on, and their losses. trainer/callbacks/row_log.py writes the records.
 
 `rows/TIME-START-ATTEMPT/RANK` holds one rank's records, starting at step START + 1. After a restart, the new worker
 group gets a new folder and repeats the steps since the checkpoint. Records refer to files by their number in that

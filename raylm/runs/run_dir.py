@@ -140,7 +140,7 @@ class RunDir:
         return self.path / "copied-rows"
 
     datasets = _Path(SNAPSHOTS_FOLDER)
-    """Folder with the snapshots of datasets that were Python objects (training/resume/snapshots.py)."""
+    """Folder with the snapshots of datasets that were Python objects (training/snapshots.py)."""
 
     @property
     def snapshots(self) -> SnapshotFolder:

@@ -103,7 +103,7 @@ def train(
     """
     from raylm.config.train import TrainConfig
     from raylm.data.snapshots.objects import load_with_objects
-    from raylm.training.callbacks.load import add_callbacks
+    from raylm.trainer.callbacks import add_callbacks
 
     keywords = drop_defaults(
         model=model,
@@ -180,7 +180,7 @@ def plan(
     )
     loaded = load_with_objects(TrainConfig, config, overrides, keywords)
     logger.info("reading the model and the data for the plan")
-    from raylm.training.checks.run import check_planned_run
+    from raylm.training.preflight import check_planned_run
 
     loaded.check_without_rows(check_planned_run)
     data = loaded.config.data

@@ -37,6 +37,7 @@ from raylm.runs.storage import take_over
 from raylm.runs.trackers.uploader import has_unsent_metrics
 from raylm.storage.locks import work_folder
 from raylm.storage.urls import hide_secrets
+from raylm.trainer.job import Layout, Resources, WorkerJob
 from raylm.training.data.datasets import (
     ROWS_KEY,
     PreparedData,
@@ -45,7 +46,6 @@ from raylm.training.data.datasets import (
     make_reference_caches,
 )
 from raylm.training.data.steps import describe_choice, describe_steps, warn_about_run_length
-from raylm.training.job import Layout, Resources, WorkerJob
 from raylm.training.resolve import ResolvedRun
 from raylm.training.result import has_all_results, read_end_event
 from raylm.training.resume.fingerprint import (
@@ -54,8 +54,8 @@ from raylm.training.resume.fingerprint import (
     write_piece_list,
 )
 from raylm.training.resume.point import ResumePoint, describe_resume, find_resume_point
-from raylm.training.resume.score_name import name_score
-from raylm.training.resume.snapshots import check_lazy_objects
+from raylm.training.score_name import name_score
+from raylm.training.snapshots import check_lazy_objects
 from raylm.utils.formatting import format_labeled
 
 logger = logging.getLogger(__name__)
@@ -273,7 +273,7 @@ def _make_job(
 
 
 def _log_choices(requested: TrainConfig, config: TrainConfig, data: PreparedData) -> None:
-    from raylm.training.micro_batches import warn_about_idle_workers
+    from raylm.training.data.idle_workers import warn_about_idle_workers
 
     if choice := describe_choice(requested, config):
         logger.info("%s", format_labeled([("auto", choice)]))

@@ -49,7 +49,7 @@ from raylm.runs.run_dir import RunDir, locate_run_dir, resolve_storage_uri
 from raylm.storage.absolute_paths import make_path_absolute, make_yaml_absolute
 from raylm.storage.filesystem import get_scheme
 from raylm.storage.remote_path import parse_path
-from raylm.training.callbacks.load import load_callback
+from raylm.trainer.callbacks.load import load_callback
 from raylm.training.resume.fingerprint import digest_code
 from raylm.training.resume.pins import HubPins
 from raylm.training.resume.point import find_origin, find_resumed_attempt
@@ -296,7 +296,7 @@ def check_settings(config: TrainConfig) -> None:
     for name in config.training.callbacks:
         load_callback(name).check(config)
     if config.evaluation:
-        from raylm.training.callbacks.tasks import TaskScores
+        from raylm.trainer.callbacks.tasks import TaskScores
 
         TaskScores().check(config)
 

@@ -29,7 +29,7 @@ from raylm.runs.run_dir import CONFIG_FILE, SUMMARY_FILE, RunDir
 from raylm.storage.filesystem import format_path, get_scheme
 from raylm.storage.remote_path import AnyPath, delete_path, parse_path, retry, to_location
 from raylm.storage.urls import hide_secrets
-from raylm.training.job import WorkerResult
+from raylm.trainer.job import WorkerResult
 from raylm.training.resume.point import format_output
 from raylm.utils.display import ReadableResult, shorten_paths
 from raylm.utils.formatting import format_labeled

@@ -14,23 +14,23 @@ from raylm.runs.progress import watch_run
 from raylm.runs.storage import keep_history_stored
 from raylm.runs.trackers.uploader import send_metrics
 from raylm.storage.urls import hide_secrets
+from raylm.trainer.job import WorkerJob, WorkerResult
 from raylm.training.attempt import OpenRun, begin_attempt, is_finished, link_parents, open_run
 from raylm.training.checks.cluster import check_cluster
-from raylm.training.checks.run import check_destination, check_run
 from raylm.training.data.datasets import PreparedData, prepare_data
 from raylm.training.data.feeder import feed_workers
 from raylm.training.data.steps import note_small_dataset
-from raylm.training.job import WorkerJob, WorkerResult
 from raylm.training.launch import ray_train
 from raylm.training.launch.export_task import export_trained_model
 from raylm.training.launch.in_process import fits_in_process, train_in_process
 from raylm.training.launch.nodes import find_resources
 from raylm.training.launch.startup import start_ray_and_import
 from raylm.training.planning.hardware import Machines, find_machines
+from raylm.training.preflight import check_destination, check_run
 from raylm.training.resolve import ResolvedRun, resolve, resolve_with_tokenizer
 from raylm.training.result import TrainResult, report_finished_run, report_run
 from raylm.training.resume.point import name_output_in_advice
-from raylm.training.resume.snapshots import snapshot_into_run
+from raylm.training.snapshots import snapshot_into_run
 
 logger = logging.getLogger(__name__)
 
@@ -80,7 +80,7 @@ def run_training(loaded: LoadedConfig[TrainConfig], *, owns_process: bool = Fals
 
 
 def launch(run: OpenRun, job: WorkerJob, data: PreparedData, machines: Machines, *, in_process: bool) -> WorkerResult:
-    """Runs `train_worker` (worker/main.py) on Ray Train or in this process, and waits until it ends."""
+    """Runs `train_worker` (trainer/main.py) on Ray Train or in this process, and waits until it ends."""
     from raylm.training.planning.layout import advise_when_out_of_memory  # imports PyTorch
     from raylm.training.planning.plain_settings import advise_before_first_step
 

@@ -14,7 +14,7 @@ from raylm.training.data.datasets import PreparedData, fingerprint_data, prepare
 from raylm.training.data.steps import choose_steps
 from raylm.training.resolve import ResolvedRun
 from raylm.training.resume.fingerprint import fingerprint_inputs
-from raylm.training.resume.score_name import digest_scored_rows
+from raylm.training.score_name import digest_scored_rows
 from raylm.tuning.space import Settings, format_settings
 from raylm.tuning.trial_configs import Samples
 from raylm.utils.keys import compute_key

@@ -6,9 +6,9 @@ from dataclasses import dataclass, replace
 from raylm.config.train import TrainConfig
 from raylm.runs.checkpoints.layout import list_checkpoints
 from raylm.runs.run_dir import RunDir
+from raylm.trainer.job import Resources
 from raylm.training.checks.disk import DiskNeed, find_joint_shortage, plan_checkpoints
 from raylm.training.data.datasets import PreparedData
-from raylm.training.job import Resources
 from raylm.training.planning.hardware import Machines, find_machines
 from raylm.training.planning.layout import check_memory, refuse_or_warn
 from raylm.training.planning.memory import estimate_file_bytes

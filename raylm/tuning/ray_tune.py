@@ -20,7 +20,7 @@ from ray.tune.search import Searcher
 from raylm.cluster.connection import HEAD
 from raylm.cluster.ray_internals import watch_trial_errors
 from raylm.errors import RaylmError
-from raylm.training.job import Resources
+from raylm.trainer.job import Resources
 from raylm.training.planning.hardware import Machines
 from raylm.tuning.datasets import SweepData
 from raylm.tuning.recorder import TrialRecorder, is_repeated

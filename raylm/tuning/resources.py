@@ -22,7 +22,7 @@ from raylm.config.sweep import ResourcesConfig
 from raylm.config.train import TrainConfig
 from raylm.errors import ClusterError, ConfigError
 from raylm.optim.registry import get_optimizer_spec
-from raylm.training.job import Resources
+from raylm.trainer.job import Resources
 from raylm.training.launch.nodes import divide_gpus, list_rollout_demands
 from raylm.utils.cores import count_cores, read_requested_threads
 from raylm.utils.formatting import format_count

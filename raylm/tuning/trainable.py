@@ -24,9 +24,9 @@ from raylm.runs.control import REQUESTED, STOP_FILE, pause_at_step
 from raylm.runs.metrics import read_metrics, read_step_metrics
 from raylm.runs.run_dir import RunDir
 from raylm.runs.worker_log import set_up_worker_logging
+from raylm.trainer.job import Resources, WorkerResult
 from raylm.training.attempt import OpenRun, begin_attempt, open_run
 from raylm.training.checks.cluster import check_device
-from raylm.training.job import Resources, WorkerResult
 from raylm.training.launch.failures import describe_failure, find_non_retryable_error, record_failure
 from raylm.training.launch.startup import import_model_code
 from raylm.training.planning.hardware import Machines

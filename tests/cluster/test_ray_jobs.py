@@ -23,7 +23,7 @@ from raylm.runs.attempts import Attempt
 from raylm.runs.run_dir import open_run_dir
 from raylm.storage.cache import Cache
 from raylm.storage.locks import work_folder
-from tests.training.support import make_attempt, make_config
+from tests.trainer.support import make_attempt, make_config
 
 pytestmark = pytest.mark.integration
 

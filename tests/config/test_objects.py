@@ -23,7 +23,7 @@ from raylm.config.sweep import SweepConfig
 from raylm.config.train import TrainConfig
 from raylm.data.snapshots.objects import load_with_objects
 from raylm.errors import ConfigError
-from raylm.training.callbacks.load import load_callback
+from raylm.trainer.callbacks.load import load_callback
 from raylm.training.resolve import make_paths_absolute
 from raylm.training.resume.fingerprint import digest_code
 from raylm.tuning.resume import check_functions, check_same_sweep

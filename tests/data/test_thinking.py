@@ -18,14 +18,14 @@ from raylm.data.templates.resolve import template_thinks
 from raylm.errors import DataError
 from raylm.inference.generate import check_generation
 from raylm.runs.attempts import read_attempts
-from raylm.training.checks.run import check_planned_run
+from raylm.training.preflight import check_planned_run
 from raylm.training.resolve import resolve
 from raylm.tuning.trial_configs import TrialConfigs
 from tests.data.support import bot, user, write_rows
 from tests.data.templates.support import OFFICIAL_TEMPLATES, build_template_tokenizer, if_shared
 from tests.support import in_process
 from tests.support.tiny_model import build_thinking_model
-from tests.training.support import make_config
+from tests.trainer.support import make_config
 
 pytestmark = pytest.mark.integration
 

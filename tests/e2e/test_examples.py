@@ -14,8 +14,8 @@ from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError
 from raylm.models.vocabulary import NEW_TOKENS_KEY
-from raylm.training.checks.run import check_run
 from raylm.training.data.steps import warn_about_run_length
+from raylm.training.preflight import check_run
 from tests.support.tiny_model import build_tiny_model
 
 ROOT = Path(__file__).parents[2]

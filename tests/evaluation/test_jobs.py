@@ -34,7 +34,7 @@ from raylm.runs.run_dir import MARKER
 from tests.data.support import bare, rows_of, table_of
 from tests.evaluation.support import make_completion
 from tests.support.tiny_model import build_tiny_model
-from tests.training.support import make_config
+from tests.trainer.support import make_config
 
 LAYOUTS = [
     '{"messages": [{"role": "user", "content": "who?"}, {"role": "assistant", "content": ANSWER}]}',

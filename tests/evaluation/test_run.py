@@ -16,7 +16,7 @@ from raylm.models.files.folder import read_json
 from raylm.runs.run_dir import MARKER
 from tests.support.conversations import WriteDataset
 from tests.support.tiny_model import build_tiny_model
-from tests.training.support import Rows, make_config, run_in_process
+from tests.trainer.support import Rows, make_config, run_in_process
 
 pytestmark = pytest.mark.integration
 

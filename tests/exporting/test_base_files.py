@@ -29,7 +29,7 @@ from tests.support.published_models import FORMS, Published, build_published, co
 from tests.support.ranks import Ranks, train_rank
 from tests.support.small_updates import LORA, build_bf16_model, compute_log_probs, load, train_and_export
 from tests.support.tiny_model import build_tokenizer
-from tests.training.support import CPU, Rows, make_config
+from tests.trainer.support import CPU, Rows, make_config
 
 DOCS = Path(__file__).parents[2] / "docs" / "models.md"
 DESCRIPTIONS = {

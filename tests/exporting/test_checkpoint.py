@@ -23,7 +23,7 @@ from tests.data.support import user
 from tests.support.in_process import train
 from tests.support.stages import configure_sft
 from tests.support.tiny_model import CHATML
-from tests.training.support import list_saved_steps, make_config, read_checkpoint
+from tests.trainer.support import list_saved_steps, make_config, read_checkpoint
 
 
 @pytest.mark.parametrize("folder", ["export", "adapter"])

@@ -28,7 +28,7 @@ from raylm.serving.engine_args import build_vllm_argv
 from raylm.serving.plan import plan_server
 from tests.support.small_updates import GENTLE, LORA, build_bf16_model, load, train_and_export
 from tests.support.tiny_model import read_gguf_model
-from tests.training.support import ONE_MICRO_BATCH, read_checkpoint
+from tests.trainer.support import ONE_MICRO_BATCH, read_checkpoint
 
 pytestmark = pytest.mark.integration
 

@@ -6,7 +6,7 @@ import numpy as np
 import torch
 
 from raylm.runs.checkpoints.layout import list_checkpoints
-from tests.training.support import Rows, make_config, run_in_process
+from tests.trainer.support import Rows, make_config, run_in_process
 
 _OFFLOADED = ("training.strategy=fsdp", "cluster.num_workers=1", "fsdp.cpu_offload=true")
 _RUN = (

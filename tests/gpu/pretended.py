@@ -339,7 +339,7 @@ def pretended_gpu(*, has_flash: bool = False, tensors: bool = True) -> Iterator[
     import transformers.integrations.flex_attention as flex_module
     import transformers.modeling_flash_attention_utils as flash_module
 
-    import raylm.training.callbacks.metrics as metrics
+    import raylm.trainer.callbacks.metrics as metrics
 
     with ExitStack() as stack:
         for name, value in CUDA.items():

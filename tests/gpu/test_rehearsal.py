@@ -52,7 +52,7 @@ def model(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def train(rank: int, world_size: int, model: Path, folder: Path, settings: list[str], has_flash: bool) -> Any:
     """Returns the losses of two steps on the CPU and on the pretended GPU. The gradient check raises no alarm."""
     from tests.gpu.pretended import GPU, pretended_gpu
-    from tests.training.support import CPU, PairRows, Rows, make_config, run_in_process
+    from tests.trainer.support import CPU, PairRows, Rows, make_config, run_in_process
 
     rows = PairRows if "objective" in "".join(settings) and "teacher" not in "".join(settings) else Rows
 
@@ -79,7 +79,7 @@ def test_steps_are_those_of_a_cpu(name: str, has_flash: bool, process: Ranks, mo
 def train_with_fault(rank: int, world_size: int, model: Path, folder: Path, fault: str, settings: list[str]) -> Any:
     """Trains with a fault in `varlen`. Returns the messages of the gradient check, and the gradient norms."""
     from tests.gpu.pretended import GPU, pretended_gpu
-    from tests.training.support import Rows, make_config, run_in_process
+    from tests.trainer.support import Rows, make_config, run_in_process
 
     common = ["training.max_steps=1", "training.precision=bf16", "checkpoint.asynchronous=false"]
     with pretended_gpu(), plant_fault(fault, "varlen"), record_messages() as messages:
@@ -136,7 +136,7 @@ def test_a_blocking_save_streams_from_the_gpu(process: Ranks, tmp_path: Path) ->
 def waits_of_steps(rank: int, world_size: int, model: Path, folder: Path) -> list[Any]:
     """Returns where the host waits for the GPU in two steps, and how often."""
     from tests.gpu.pretended import GPU, pretended_gpu, waits
-    from tests.training.support import Rows, make_config, run_in_process
+    from tests.trainer.support import Rows, make_config, run_in_process
 
     counts = []
     with pretended_gpu():
@@ -161,7 +161,7 @@ def locate_offloaded_inputs(rank: int, world_size: int, model: Path, folder: Pat
     from raylm.models.gradient_checkpointing import _OffloadedTensor
     from raylm.utils.device import autocast
     from tests.gpu.pretended import GPU, pretended_gpu
-    from tests.training.support import Rows, load_module, make_config
+    from tests.trainer.support import Rows, load_module, make_config
 
     config = make_config(model, folder, "training.gradient_checkpointing=offload")
     with pretended_gpu():
@@ -181,9 +181,9 @@ def locate_lisa_weights(rank: int, world_size: int, model: Path, precision: str)
     """Returns the devices and data types of the first block's matrices and of the exact values: after loading, while
     it is trained, and when it is frozen again."""
     from raylm.optim.build import build_optimizer
-    from raylm.training.strategies.build import build_strategy
+    from raylm.trainer.strategies.build import build_strategy
     from tests.gpu.pretended import GPU, pretended_gpu
-    from tests.training.support import load_module, make_config
+    from tests.trainer.support import load_module, make_config
 
     config = make_config(model, Path("unused"), *SETTINGS["lisa"], f"training.precision={precision}")
     with pretended_gpu():
@@ -361,11 +361,11 @@ def peak_at_scale(rank: int, world_size: int) -> float:
 
     import raylm.models.attention.packed as attention
     import raylm.objectives.module as module_file
-    import raylm.training.strategies.fsdp as fsdp
+    import raylm.trainer.strategies.fsdp as fsdp
     from raylm.config.trainer import FsdpConfig, OptimizerConfig
     from raylm.data.batching.batch import collate
     from raylm.optim.build import build_optimizer
-    from raylm.training.step import accumulate_gradients
+    from raylm.trainer.step import accumulate_gradients
     from tests.gpu.pretended import GPU, pretended_gpu
 
     def real_mesh(*arguments: Any, make: Any = fsdp.init_device_mesh, **options: Any) -> Any:
@@ -443,7 +443,7 @@ def test_evaluations_are_those_of_a_cpu(process: Ranks, model: Path, tmp_path: P
 def train_trials(rank: int, world_size: int, model: Path, data: Path, folder: Path) -> list[list[float]]:
     """Returns the losses of two runs in a row, launched as in a sweep's actor."""
     from raylm.runs.metrics import read_metrics
-    from raylm.training.job import Resources
+    from raylm.trainer.job import Resources
     from raylm.utils.device import release_freed_memory
     from tests.gpu.pretended import pretended_gpu
     from tests.support import in_process

@@ -19,7 +19,7 @@ from raylm.errors import ModelError
 from raylm.optim.build import build_optimizer
 from raylm.optim.registry import OPTIMIZERS
 from raylm.runs.checkpoints.state import collect_state, restore_state
-from raylm.training.strategies.sharded_optimizer import RangeOptimizer
+from raylm.trainer.strategies.sharded_optimizer import RangeOptimizer
 from raylm.utils.device import autocast
 from tests.gpu.offloading import check_offloaded_run
 from tests.gpu.pretended_ranks import NEEDS_CPU_BUILD, PretendedRanks
@@ -29,7 +29,7 @@ from tests.support.gradient_faults import AGREE, record_messages
 from tests.support.published_models import Published
 from tests.support.ranks import Ranks
 from tests.support.tiny_model import build_tiny_model
-from tests.training.support import CPU, ONE_MICRO_BATCH, Rows, load_module, make_config, run_in_process
+from tests.trainer.support import CPU, ONE_MICRO_BATCH, Rows, load_module, make_config, run_in_process
 
 pytestmark = [pytest.mark.integration, NEEDS_CPU_BUILD]
 

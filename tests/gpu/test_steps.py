@@ -19,7 +19,7 @@ from tests.gpu.offloading import check_offloaded_run
 from tests.gpu.prefix_trees import check_random_trees
 from tests.support.gradient_faults import AGREE, FAULTS, plant_fault, record_messages
 from tests.support.tiny_model import build_large_score_model, build_tiny_model
-from tests.training.support import PairRows, Rows, make_config, run_in_process
+from tests.trainer.support import PairRows, Rows, make_config, run_in_process
 
 pytestmark = pytest.mark.gpu
 GPU = torch.device("cuda", 0)

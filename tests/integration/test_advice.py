@@ -22,7 +22,7 @@ from raylm.runs.metrics import read_metrics
 from raylm.training.callbacks import Callback, Run, StepResult
 from tests.support.conversations import PAIRS
 from tests.support.in_process import train
-from tests.training.support import make_config
+from tests.trainer.support import make_config
 
 pytestmark = pytest.mark.usefixtures("ray_cluster")
 

@@ -11,7 +11,7 @@ import torch
 from raylm.models.load import load_model
 from raylm.rollouts.engine import EnginePool, PolicyWeights, Prompt, RolloutRequest, start_engines
 from tests.support.tiny_model import build_tiny_model, build_tokenizer
-from tests.training.support import CPU, Rows, make_config, run_in_process
+from tests.trainer.support import CPU, Rows, make_config, run_in_process
 
 
 @pytest.mark.slow

@@ -31,7 +31,7 @@ from tests.support.notebook import run_cells
 from tests.support.published_models import build_published
 from tests.support.settings import PLAIN_FULL
 from tests.support.tiny_model import build_tiny_model
-from tests.training.support import read_checkpoint
+from tests.trainer.support import read_checkpoint
 
 pytestmark = pytest.mark.integration
 

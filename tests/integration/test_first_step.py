@@ -15,9 +15,9 @@ from raylm.cli.training import _suggest_command
 from raylm.errors import FirstStepError
 from raylm.runs.metrics import Phase, read_events, read_latest_metrics
 from raylm.runs.run_dir import RunDir
+from raylm.trainer import loop
+from raylm.trainer.first_collective import run_first_collective
 from raylm.training.launch import ray_train
-from raylm.training.worker import loop
-from raylm.training.worker.first_collective import run_first_collective
 from tests.support.conversations import PAIRS, WriteDataset
 from tests.support.in_process import train
 from tests.support.ranks import Ranks

@@ -16,7 +16,7 @@ from raylm.cli.entry import main
 from raylm.errors import HostMemoryError, RunDirError
 from raylm.runs.attempts import read_attempts
 from raylm.runs.run_dir import RunDir
-from raylm.training.job import Resources
+from raylm.trainer.job import Resources
 from raylm.training.planning.hardware import PROCESS_BYTES, Machines, find_machines
 from tests.data.support import write_rows
 from tests.support import in_process

@@ -24,7 +24,7 @@ from raylm.training.launch.failures import find_non_retryable_error
 from tests.support import in_process
 from tests.support.settings import PLAIN_FULL
 from tests.support.tiny_model import build_tiny_model
-from tests.training.support import Rows, make_config, run_in_process
+from tests.trainer.support import Rows, make_config, run_in_process
 
 pytestmark = [pytest.mark.usefixtures("ray_cluster"), pytest.mark.needs_vllm]
 

@@ -25,7 +25,7 @@ from tests.gpu.pretended_ranks import NEEDS_CPU_BUILD, PretendedRanks
 from tests.support.families import FAMILIES, build_random_model
 from tests.support.tiny_model import build_tiny_model, build_tokenizer
 from tests.support.vllm_programs import ALL_INSTRUCTIONS, VllmPrograms
-from tests.training.support import Rows, make_config, run_in_process
+from tests.trainer.support import Rows, make_config, run_in_process
 
 
 def build_overflowing_model(folder: Path, family: str = "llama") -> str:

@@ -17,16 +17,16 @@ from raylm.models.tokenizer import load_tokenizer
 from raylm.runs.checkpoints.layout import find_checkpoint
 from raylm.runs.metrics import read_events
 from raylm.runs.run_dir import RunDir
+from raylm.trainer.host_memory import RankMemory, choose_experts_folder
+from raylm.trainer.job import WorkerJob
 from raylm.training.data.workload import MicroBatchShape
-from raylm.training.host_memory import RankMemory, choose_experts_folder
-from raylm.training.job import WorkerJob
 from raylm.training.planning.estimator import MemoryEstimator
 from raylm.training.planning.memory import Memory
 from tests.support.gradient_check import advise
 from tests.support.gradient_faults import AGREE, record_messages, scale_gradient
 from tests.support.published_models import build_published, read_tensors
 from tests.support.ranks import Ranks, train_rank
-from tests.training.support import CPU, PairRows, Rows, load_module, make_config, read_checkpoint, run_in_process
+from tests.trainer.support import CPU, PairRows, Rows, load_module, make_config, read_checkpoint, run_in_process
 
 pytestmark = pytest.mark.integration
 
@@ -137,7 +137,7 @@ def test_experts_wait_in_files_if_the_host_lacks_memory(
     curves = []
     for name, kib in (("memory", 500), ("files", 450)):
         memory = RankMemory("node", 1024 * kib, 1024 * kib)
-        monkeypatch.setattr("raylm.training.host_memory.measure_rank_memory", lambda *_, memory=memory: memory)
+        monkeypatch.setattr("raylm.trainer.host_memory.measure_rank_memory", lambda *_, memory=memory: memory)
         config = make_config(model, tmp_path / name, *QLORA, "training.gradient_checkpointing=false")
         with caplog.at_level(logging.INFO, "raylm"):
             curves.append(read_curve(run_in_process(config, Rows())))
@@ -150,7 +150,7 @@ def _choose_with_memory(rank: int, world_size: int, config: TrainConfig, kib: in
     job = WorkerJob(config, RunDir(Path(config.run.output)), 1, 1, None)
     memory = RankMemory(f"node {rank}", 1024 * kib, 1024 * kib)
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("raylm.training.host_memory.measure_rank_memory", lambda *_: memory)
+        patch.setattr("raylm.trainer.host_memory.measure_rank_memory", lambda *_: memory)
         return choose_experts_folder(job, 1.0, rank=rank, world_size=world_size)
 
 

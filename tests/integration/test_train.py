@@ -26,7 +26,7 @@ from tests.support.conversations import PAIRS, write_conversations
 from tests.support.processes import command_line
 from tests.support.settings import PLAIN_FULL
 from tests.support.tiny_model import build_tiny_model
-from tests.training.support import read_checkpoint
+from tests.trainer.support import read_checkpoint
 
 pytestmark = pytest.mark.usefixtures("ray_cluster")
 

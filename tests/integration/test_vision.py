@@ -18,7 +18,7 @@ from raylm.data.streaming.window_reader import tokenize_all
 from raylm.data.tokenization.source import TokenizerSource
 from raylm.data.tokenization.table import gather_examples, gather_sequences
 from raylm.errors import DataError
-from raylm.training.checks.run import check_run
+from raylm.training.preflight import check_run
 from tests.data.support import open_train
 
 EXAMPLE = Path(__file__).parents[2] / "examples/vision/sft.yaml"

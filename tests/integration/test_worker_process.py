@@ -16,7 +16,7 @@ from raylm.runs.metrics import read_events
 from raylm.training.callbacks import Callback, Run, StepResult
 from tests.support.conversations import PAIRS
 from tests.support.notebook import run_cells
-from tests.training.support import make_config
+from tests.trainer.support import make_config
 
 pytestmark = pytest.mark.usefixtures("ray_cluster")
 

@@ -15,7 +15,7 @@ from transformers import AutoConfig, AutoTokenizer
 from transformers.models.auto import modeling_auto
 
 from raylm.errors import RaylmError
-from raylm.training.callbacks.base import Callback, Run, StepResult
+from raylm.trainer.callbacks.base import Callback, Run, StepResult
 from tests.support.architectures import get_auto_class, save_tiny_model
 from tests.support.conversations import write_conversations
 from tests.support.in_process import train

@@ -28,7 +28,7 @@ from raylm.training.planning.estimator import build_meta_module
 from raylm.training.planning.trace import trace_micro_batch
 from raylm.utils.device import autocast
 from tests.support.families import BATCH, FAMILIES, build_random_model
-from tests.training.support import CPU, load_module, make_config
+from tests.trainer.support import CPU, load_module, make_config
 
 pytestmark = pytest.mark.integration
 

@@ -11,7 +11,7 @@ from raylm.runs.checkpoints.layout import find_newest_checkpoint
 from raylm.utils.device import autocast
 from tests.support.ranks import Ranks, train_rank
 from tests.support.tiny_model import build_tiny_model
-from tests.training.support import CPU, Rows, load_module, make_config, read_checkpoint
+from tests.trainer.support import CPU, Rows, load_module, make_config, read_checkpoint
 
 ROWS = Rows()
 STEPS = ("training.max_steps=2", "training.precision=bf16")

@@ -27,8 +27,8 @@ from raylm.training.data.datasets import prepare_data
 from raylm.training.resolve import make_inputs_absolute, resolve
 from tests.support.fake_hub import serve_hub
 from tests.support.vision_models import build_vision_model
+from tests.trainer.support import make_config, run_in_process
 from tests.training.picture_rows import PictureRows
-from tests.training.support import make_config, run_in_process
 
 FIVE_TILES = {"do_image_splitting": True, "size": {"longest_edge": 2 * SIDE}}
 

@@ -17,7 +17,7 @@ from raylm.models.load import load_model, load_model_config, select_attention
 from raylm.objectives.module import LossModule
 from tests.support.probe import start_probe
 from tests.support.ranks import Ranks, train_rank
-from tests.training.support import Rows, make_config, run_in_process
+from tests.trainer.support import Rows, make_config, run_in_process
 
 Published = Callable[[str], Path]
 ROWS = Rows(12)

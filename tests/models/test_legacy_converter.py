@@ -16,7 +16,7 @@ import raylm
 from raylm.data.templates.resolve import load_chat_template
 from raylm.models.tokenizer import detect_added_bos, load_tokenizer
 from tests.support.in_process import train
-from tests.training.support import make_config
+from tests.trainer.support import make_config
 
 sentencepiece = pytest.importorskip("sentencepiece")
 

@@ -22,7 +22,7 @@ from raylm.training.checks.method import check_compiler
 from tests.support.published_models import build_published
 from tests.support.ranks import Ranks, train_rank
 from tests.support.tiny_model import build_tiny_model
-from tests.training.support import Rows, load_module, make_config, run_in_process
+from tests.trainer.support import Rows, load_module, make_config, run_in_process
 
 CPU = torch.device("cpu")
 

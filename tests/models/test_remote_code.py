@@ -23,7 +23,7 @@ from raylm.models.tokenizer import load_processor, load_tokenizer
 from raylm.objectives.load import freeze_model, load_checked
 from raylm.objectives.roles import make_policy_use
 from tests.support.in_process import train
-from tests.training.support import make_config
+from tests.trainer.support import make_config
 
 BROKEN = "from transformers.utils import removed_long_ago"
 WORKING = """

@@ -19,7 +19,7 @@ from raylm.models.tokenizer import load_processor, load_tokenizer
 from tests.support.fake_hub import FakeHub
 from tests.support.in_process import train
 from tests.support.tiny_model import CHATML
-from tests.training.support import make_config
+from tests.trainer.support import make_config
 
 CODE = "def add(a, b):\n    return a + b"
 TEXT = f"{CODE}  12345 世界 e\u0301"

@@ -18,7 +18,7 @@ from raylm.runs.checkpoints.layout import find_newest_checkpoint
 from raylm.training.resolve import resolve, resolve_with_tokenizer
 from tests.support.conversations import PAIRS, WriteDataset
 from tests.support.published_models import NEWER_FORMS, Published, compare_with_base
-from tests.training.support import CPU, Rows, load_module, make_config, read_checkpoint, run_in_process
+from tests.trainer.support import CPU, Rows, load_module, make_config, read_checkpoint, run_in_process
 
 ROWS = Rows(6)
 BATCH = ROWS.batch(range(6))

@@ -20,7 +20,7 @@ from tests.support.gradient_check import CHECK, CHECKPOINTING, LISA, SHARDED
 from tests.support.gradient_faults import AGREE, record_messages
 from tests.support.ranks import Ranks, train_rank
 from tests.support.tiny_model import build_tokenizer
-from tests.training.support import ONE_MICRO_BATCH, Rows, make_config, run_in_process
+from tests.trainer.support import ONE_MICRO_BATCH, Rows, make_config, run_in_process
 
 BALANCE = "loss.router_aux_loss_coef=0.5"
 STEPS = [BALANCE, "training.max_steps=3", "optimizer.name=sgd", "optimizer.learning_rate=0.1"]

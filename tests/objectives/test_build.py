@@ -10,8 +10,8 @@ from raylm.config.load import load_config
 from raylm.config.objective import OBJECTIVES, PROMPTS
 from raylm.config.train import TrainConfig
 from raylm.objectives.build import make_objective
-from tests.training.strategies.support import save_model_with_experts
-from tests.training.support import CPU, Rows, load_module, make_config
+from tests.trainer.strategies.support import save_model_with_experts
+from tests.trainer.support import CPU, Rows, load_module, make_config
 
 
 @pytest.mark.parametrize("name", OBJECTIVES)

@@ -13,7 +13,7 @@ from raylm.models.structure import OutputLayer
 from raylm.objectives.distillation import compute_kl_divergence
 from raylm.runs.checkpoints.layout import find_newest_checkpoint
 from tests.support.tiny_model import build_tiny_model, build_tokenizer
-from tests.training.support import Rows, make_config, read_checkpoint, run_in_process
+from tests.trainer.support import Rows, make_config, read_checkpoint, run_in_process
 
 
 @pytest.mark.parametrize("cap", [None, 2.0])

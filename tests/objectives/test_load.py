@@ -22,11 +22,11 @@ from raylm.objectives.probe import PackingError
 from raylm.objectives.roles import make_policy_use
 from raylm.rollouts.groups import RolloutGroup
 from raylm.rollouts.model_scorer import ModelScorer
-from raylm.training.checks.run import check_run
+from raylm.training.preflight import check_run
 from tests.support.conversations import PAIRS, write_conversations
 from tests.support.families import build_family
 from tests.support.tiny_model import build_tiny_model
-from tests.training.support import CPU, PairRows, Rows, make_config, run_in_process
+from tests.trainer.support import CPU, PairRows, Rows, make_config, run_in_process
 
 pytestmark = pytest.mark.integration
 

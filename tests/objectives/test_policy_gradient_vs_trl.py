@@ -10,7 +10,7 @@ from transformers import AutoModelForCausalLM
 from raylm.data.batching.micro_batches import PackingOptions
 from raylm.rollouts.batches import build_step_batches
 from raylm.rollouts.collector import ROLLOUT_SCHEMA
-from tests.training.support import CPU, load_module, make_config
+from tests.trainer.support import CPU, load_module, make_config
 
 pytestmark = pytest.mark.integration
 

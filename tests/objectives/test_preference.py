@@ -24,13 +24,14 @@ from raylm.objectives.dpo import DpoObjective
 from raylm.objectives.kto import KtoObjective
 from raylm.objectives.module import LossModule
 from raylm.runs.checkpoints.layout import list_checkpoints
-from raylm.training.callbacks import Run, reference
-from raylm.training.callbacks.kto import KtoBaseline
-from raylm.training.callbacks.reference import ReferenceLogProbs
-from raylm.training.step import train_step
-from raylm.training.strategies.base import SingleStrategy
+from raylm.trainer.callbacks import reference
+from raylm.trainer.callbacks.kto import KtoBaseline
+from raylm.trainer.callbacks.reference import ReferenceLogProbs
+from raylm.trainer.step import train_step
+from raylm.trainer.strategies.base import SingleStrategy
+from raylm.training.callbacks import Run
 from tests.support.ranks import Ranks, train_rank
-from tests.training.support import PairRows, Rows, make_config, read_checkpoint, run_in_process
+from tests.trainer.support import PairRows, Rows, make_config, read_checkpoint, run_in_process
 
 CPU = torch.device("cpu")
 ROWS = PairRows(12)

@@ -24,7 +24,7 @@ from tests.support.gradient_faults import FAULTS, plant_fault
 from tests.support.in_process import train
 from tests.support.ranks import Ranks, train_rank
 from tests.support.tiny_model import build_large_score_model
-from tests.training.support import CPU, Rows, make_config, run_in_process
+from tests.trainer.support import CPU, Rows, make_config, run_in_process
 
 pytestmark = pytest.mark.integration
 

@@ -28,7 +28,7 @@ from raylm.runs.checkpoints.state import restore_weights
 from raylm.runs.run_dir import RunDir
 from raylm.training.resolve import resolve, resolve_with_tokenizer
 from tests.support.tiny_model import CHATML
-from tests.training.support import ONE_MICRO_BATCH, PairRows, make_config, run_in_process
+from tests.trainer.support import ONE_MICRO_BATCH, PairRows, make_config, run_in_process
 
 pytestmark = pytest.mark.integration
 

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from raylm.objectives.roles import make_policy_use, make_teacher_use
-from tests.training.support import make_config
+from tests.trainer.support import make_config
 
 
 @pytest.mark.parametrize(

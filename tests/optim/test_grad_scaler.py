@@ -16,13 +16,13 @@ from raylm.models.load import load_model
 from raylm.objectives.module import LossModule
 from raylm.optim.build import build_optimizer
 from raylm.optim.grad_scaler import LossScaler
-from raylm.training.step import train_step
-from raylm.training.strategies.base import SingleStrategy
-from raylm.training.strategies.ddp import DdpStrategy
-from raylm.training.strategies.fsdp import FsdpStrategy
+from raylm.trainer.step import train_step
+from raylm.trainer.strategies.base import SingleStrategy
+from raylm.trainer.strategies.ddp import DdpStrategy
+from raylm.trainer.strategies.fsdp import FsdpStrategy
 from raylm.utils.device import check_fp16
 from tests.support.ranks import Ranks
-from tests.training.support import make_config, whole_state
+from tests.trainer.support import make_config, whole_state
 
 CPU = torch.device("cpu")
 OPTIMIZER = OptimizerConfig(learning_rate=1e-2)

@@ -10,8 +10,8 @@ from raylm.config.trainer import OptimizerConfig
 from raylm.optim.build import build_optimizer, is_hidden
 from raylm.optim.registry import OPTIMIZERS
 from raylm.runs.checkpoints.state import collect_state, restore_state
+from raylm.trainer.strategies.base import select_trained
 from raylm.training.planning.optimizer_state import estimate_state_bytes
-from raylm.training.strategies.base import select_trained
 from tests.optim import rules, rules_small_state
 
 RULES = rules.RULES | rules_small_state.RULES

@@ -27,7 +27,7 @@ from raylm.training.callbacks import Callback
 from raylm.ui.app import create_app
 from tests.data.support import open_train
 from tests.support.in_process import train
-from tests.training.support import make_config
+from tests.trainer.support import make_config
 from tests.ui.browser import open_page
 from tests.ui.chat.support import run_in_thread
 

@@ -20,7 +20,7 @@ from raylm.runs.checkpoints.layout import list_checkpoints, read_meta
 from raylm.runs.environment import describe_host
 from raylm.runs.metrics import EventsWriter, read_metrics
 from tests.reports.pages.parsing import Page
-from tests.training.support import Rows, make_config, make_plan, run_in_process
+from tests.trainer.support import Rows, make_config, make_plan, run_in_process
 
 ICON = {"rel": "icon", "href": "data:,"}
 

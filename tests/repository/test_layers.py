@@ -25,6 +25,7 @@ LAYERS = [
     ("exporting",),
     ("inference", "rollouts", "serving"),
     ("evaluation",),
+    ("trainer",),
     ("training",),
     ("tuning",),
     ("ui",),
@@ -49,7 +50,30 @@ DATA_STAGES = [
     ("duplicates",),
     ("inspection",),
 ]
-DATA_STAGE = {name: stage for stage, names in enumerate(DATA_STAGES) for name in names}
+TRAINER_STAGES = [
+    ("__init__", "job", "first_collective", "model_files"),
+    ("host_memory", "strategies"),
+    ("step", "micro_batches"),
+    ("callbacks",),
+    ("data", "loop", "overview"),
+    ("main",),
+]
+TRAINING_STAGES = [
+    ("__init__", "callbacks"),
+    ("launch",),
+    ("resume",),
+    ("checks",),
+    ("resolve",),
+    ("preflight", "snapshots", "data", "result"),
+    ("score_name",),
+    ("attempt",),
+    ("planning",),
+    ("run",),
+]
+STAGE = {
+    package: {name: stage for stage, names in enumerate(stages) for name in names}
+    for package, stages in (("data", DATA_STAGES), ("trainer", TRAINER_STAGES), ("training", TRAINING_STAGES))
+}
 
 
 @functools.cache
@@ -69,13 +93,14 @@ def find_imported_files(source: str) -> set[Path]:
 
 def find_violations(path: Path, source: str) -> list[str]:
     """Returns the files that a file imports from another package that isn't in a lower layer, or from a later stage of
-    data/."""
+    its own package."""
     package = Path(path.parts[1]).stem
     violations = []
     for imported in sorted(find_imported_files(source)):
         other = Path(imported.parts[1]).stem
-        if other == package == "data":
-            points_up = DATA_STAGE[Path(imported.parts[2]).stem] > DATA_STAGE[Path(path.parts[2]).stem]
+        if other == package and package in STAGE:
+            stages = STAGE[package]
+            points_up = stages[Path(imported.parts[2]).stem] > stages[Path(path.parts[2]).stem]
         else:
             points_up = other != package and LAYER[other] >= LAYER[package]
         if points_up:
@@ -92,7 +117,7 @@ def test_imports_point_down() -> None:
     ("source", "expected"),
     [
         ("def start():\n    from raylm.training import run", ["raylm/training/run.py"]),
-        ("CALLBACK = 'raylm.training.callbacks.tasks:TaskScores'", ["raylm/training/callbacks/tasks.py"]),
+        ("CALLBACK = 'raylm.trainer.callbacks.tasks:TaskScores'", ["raylm/trainer/callbacks/tasks.py"]),
         ("EXTENSION = 'raylm.rollouts.weight_sync.Extension'", ["raylm/rollouts/weight_sync.py"]),
         ("import raylm", ["raylm/__init__.py"]),
         ("OPTIMIZER = 'raylm.optim.soap:Soap'", []),
@@ -105,6 +130,12 @@ def test_imports_in_functions_and_strings_count(source: str, expected: list[str]
 def test_a_stage_of_data_imports_only_earlier_ones() -> None:
     source = "import raylm.data.files.readers, raylm.data.formats.images, raylm.data.detection.rows"
     assert find_violations(Path("raylm/data/formats/parse.py"), source) == ["raylm/data/detection/rows.py"]
+
+
+def test_the_trainer_cannot_import_the_driver() -> None:
+    source = "import raylm.training.data.steps, raylm.trainer.job, raylm.trainer.loop"
+    expected = ["raylm/trainer/loop.py", "raylm/training/data/steps.py"]
+    assert find_violations(Path("raylm/trainer/step.py"), source) == expected
 
 
 def test_modules_in_strings_exist() -> None:
@@ -137,9 +168,9 @@ def test_the_files_that_the_architecture_names_exist() -> None:
 @pytest.mark.parametrize(
     "name",
     [
-        "training/step.py",
-        "training/worker/loop.py",
-        "training/worker/main.py",
+        "trainer/step.py",
+        "trainer/loop.py",
+        "trainer/main.py",
         "objectives/module.py",
         "objectives/cross_entropy.py",
         "data/batching/batch.py",

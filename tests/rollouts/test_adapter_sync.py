@@ -10,7 +10,7 @@ from transformers import AutoModelForCausalLM, GPT2Config
 from raylm.rollouts.adapter_sync import find_servable_adapter
 from raylm.rollouts.engine import EnginePool, PolicyWeights, Prompt, Rollout, RolloutRequest, start_engines
 from tests.support.tiny_model import build_tiny_model
-from tests.training.support import Rows, make_config, read_checkpoint, run_in_process
+from tests.trainer.support import Rows, make_config, read_checkpoint, run_in_process
 
 ONLINE = ("method=lora", "objective=grpo", "rewards=unused.py:reward", "max_tokens=8")
 

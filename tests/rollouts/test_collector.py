@@ -43,12 +43,12 @@ from raylm.runs.checkpoints.layout import find_newest_checkpoint, read_meta
 from raylm.runs.metrics import list_run_metrics, read_metrics
 from raylm.runs.run_dir import RunDir
 from raylm.runs.worker_log import WorkerLog, log_actor_to_events
+from raylm.trainer.job import WorkerJob
+from raylm.trainer.main import train_worker
 from raylm.training.data.steps import choose_steps, plan_order
-from raylm.training.job import WorkerJob
-from raylm.training.worker.main import train_worker
 from tests.data.support import open_train
 from tests.support.worker_data import GivenData
-from tests.training.support import CPU, make_attempt, make_config
+from tests.trainer.support import CPU, make_attempt, make_config
 
 pytestmark = pytest.mark.usefixtures("ray_cluster")
 NAN = np.nan

@@ -15,7 +15,7 @@ from raylm.training.data.datasets import prepare_data
 from raylm.training.resolve import resolve
 from tests.data.support import write_rows
 from tests.rollouts.support import LocalScorers
-from tests.training.support import make_config
+from tests.trainer.support import make_config
 
 FUNCTIONS = """
 def length(completion_ids, number, trainer_state):

@@ -10,7 +10,7 @@ import pytest
 
 from raylm.config.train import TrainConfig
 from raylm.rollouts.engine import Prompt, RolloutEngine, RolloutRequest, assign_requests
-from tests.training.support import make_config
+from tests.trainer.support import make_config
 
 
 @pytest.mark.parametrize("request_size", [1, 8])

@@ -11,10 +11,10 @@ from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError
 from raylm.runs.attempts import pin_defaults
 from raylm.runs.run_dir import dump_stored_settings
-from raylm.training.checks.run import check_run
+from raylm.training.preflight import check_run
 from raylm.tuning.trial_configs import TrialConfigs
 from tests.support.tiny_model import build_thinking_model, build_tiny_model
-from tests.training.support import make_attempt
+from tests.trainer.support import make_attempt
 
 
 def load(model: Path, *overrides: str, last_prompt: str = "hi") -> TrainConfig:

@@ -40,7 +40,7 @@ pytestmark = pytest.mark.integration
 COMMIT = "a" * 40
 CODE = """
 import identity_helper
-from raylm.training.callbacks.base import Callback
+from raylm.trainer.callbacks.base import Callback
 
 def run(completions=(), **_):
     return completions

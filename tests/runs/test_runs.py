@@ -8,7 +8,7 @@ from raylm.config.load import dump_yaml
 from raylm.errors import RunDirError
 from raylm.reports.listing import compare_runs, format_differences, format_runs_table, summarize_runs
 from raylm.runs.metrics import EventsWriter
-from tests.training.support import Rows, make_config, run_in_process
+from tests.trainer.support import Rows, make_config, run_in_process
 
 
 def test_runs_are_listed_and_compared(tiny_model_dir: Path, tmp_path: Path) -> None:

@@ -20,15 +20,15 @@ from raylm.runs.metrics import read_metrics
 from raylm.runs.run_dir import RunDir
 from raylm.runs.storage import store_model
 from raylm.storage.remote_path import AnyPath, RemotePath, delete_path, parse_path
+from raylm.trainer.callbacks.heartbeat import Heartbeat
 from raylm.training.callbacks import Callback, Run, StepResult
-from raylm.training.callbacks.heartbeat import Heartbeat
 from raylm.training.result import TrainResult
 from tests.support import in_process
 from tests.support.conversations import PAIRS, write_conversations
 from tests.support.s3_requests import record_checkpoint_downloads
 from tests.support.settings import PLAIN_FULL
 from tests.support.waiting import wait_until
-from tests.training.support import Rows, make_config, run_in_process
+from tests.trainer.support import Rows, make_config, run_in_process
 
 pytestmark = pytest.mark.integration
 
@@ -300,7 +300,7 @@ def test_written_bytes_are_heartbeats(tiny_model_dir: Path, tmp_path: Path, monk
         yield from chunks
 
     monkeypatch.setattr(shard, "serialize_shard", trickle)
-    monkeypatch.setattr("raylm.training.callbacks.checkpoints._POLL_S", 0.01)
+    monkeypatch.setattr("raylm.trainer.callbacks.checkpoints._POLL_S", 0.01)
     monkeypatch.setattr(Heartbeat, "_record_heartbeat", lambda _, activity: beats.append(activity))
     run_in_process(make_config(tiny_model_dir, tmp_path, "training.max_steps=1"), Rows())
     assert beats

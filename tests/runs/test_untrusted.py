@@ -26,7 +26,7 @@ from raylm.runs.untrusted import replace_model_trust
 from raylm.storage.arrow_tables import decode_table, encode_table
 from raylm.ui.app import create_app
 from tests.support.in_process import train
-from tests.training.support import make_config
+from tests.trainer.support import make_config
 from tests.ui.folders import write_run
 
 CODE = """

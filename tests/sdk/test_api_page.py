@@ -30,7 +30,7 @@ def find_module(name: str) -> str:
 def find_section(name: str) -> str:
     prefixes = {
         "raylm.sdk.": "Functions",
-        "raylm.training.callbacks.": "Callbacks",
+        "raylm.trainer.callbacks.": "Callbacks",
         "raylm.errors": "Errors",
         "raylm.config.": "Configurations",
     }

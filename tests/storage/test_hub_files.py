@@ -24,7 +24,7 @@ from raylm.training.resolve import resolve
 from tests.data.remote_support import FORMATS, LINES, ROWS, paths, read, stopped_by, values_of
 from tests.data.support import make_piece_source
 from tests.support.fake_hub import FakeHub
-from tests.training.support import make_config
+from tests.trainer.support import make_config
 
 pytestmark = pytest.mark.integration
 

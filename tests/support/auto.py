@@ -2,9 +2,9 @@
 
 from raylm.config.train import TrainConfig
 from raylm.data.tokenization.table import TokenTable
+from raylm.trainer.job import Layout
 from raylm.training.data.steps import choose_steps
 from raylm.training.data.workload import choose_micro_batch_tokens
-from raylm.training.job import Layout
 
 
 def choose_cpu_layout(config: TrainConfig, table: TokenTable) -> Layout:

@@ -10,7 +10,7 @@ from raylm.training.planning.plain_settings import find_plain_settings
 from tests.support.gradient_faults import plant_fault, record_messages
 from tests.support.machines import describe_workload
 from tests.support.ranks import train_rank
-from tests.training.support import PairRows, Rows, make_config, run_in_process
+from tests.trainer.support import PairRows, Rows, make_config, run_in_process
 
 CHECK = "training.check_gradients=true"
 LISA = ["training.method=lisa", "lisa.num_active_layers=1", "lisa.interval_steps=1"]

@@ -78,7 +78,7 @@ def plant_fault(fault: str, attention: str) -> AbstractContextManager[Any]:
 @contextmanager
 def record_messages() -> Iterator[list[str]]:
     """Yields a list that has the log messages of the gradient check after the block. Works outside of pytest too."""
-    logger = logging.getLogger("raylm.training.callbacks.gradient_check")
+    logger = logging.getLogger("raylm.trainer.callbacks.gradient_check")
     handler = BufferingHandler(capacity=100)
     messages: list[str] = []
     level = logger.level

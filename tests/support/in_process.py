@@ -11,8 +11,7 @@ from typing import Any
 from raylm.config.load import Overrides
 from raylm.config.train import TrainConfig
 from raylm.data.snapshots.objects import load_with_objects
-from raylm.training.callbacks import Callback
-from raylm.training.callbacks.load import add_callbacks
+from raylm.training.callbacks import Callback, add_callbacks
 from raylm.training.result import TrainResult
 from raylm.training.run import run_training
 

@@ -15,10 +15,10 @@ import torch
 
 from raylm.config.train import TrainConfig
 from tests.support.auto import fill_auto
-from tests.training.support import Rows, make_plan
+from tests.trainer.support import Rows, make_plan
 
 TIMEOUT_S = 240
-IMPORTED = [__name__, "deepspeed", "peft", "raylm.training.worker.main", "transformers.models.llama.modeling_llama"]
+IMPORTED = [__name__, "deepspeed", "peft", "raylm.trainer.main", "transformers.models.llama.modeling_llama"]
 """Modules that each rank would import for seconds."""
 
 
@@ -121,10 +121,10 @@ def train_rank(
     is set. Rank 0 then exports, as the driver would."""
     from raylm.runs.metrics import read_metrics
     from raylm.runs.run_dir import RunDir
-    from raylm.training.job import WorkerJob
+    from raylm.trainer.data import WorkerData
+    from raylm.trainer.job import WorkerJob
+    from raylm.trainer.main import train_worker
     from raylm.training.launch.export_task import export_trained_model
-    from raylm.training.worker.data import WorkerData
-    from raylm.training.worker.main import train_worker
 
     config = fill_auto(config, rows.to_table())
     plan = make_plan(config, rows)

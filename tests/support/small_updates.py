@@ -10,7 +10,7 @@ from peft import PeftModel
 from transformers import AutoModelForCausalLM
 
 from tests.support.tiny_model import build_tiny_model
-from tests.training.support import Rows, make_config, run_in_process
+from tests.trainer.support import Rows, make_config, run_in_process
 
 LORA = ("training.method=lora", "lora.rank=4", "lora.dropout=0")
 GENTLE = "optimizer.learning_rate=3e-5"

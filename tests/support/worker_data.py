@@ -13,8 +13,8 @@ from raylm.data.detection.resolve import SourceFile
 from raylm.data.tokenization.report import make_table
 from raylm.data.tokenization.row_tokenizer import TOKENS_SCHEMA
 from raylm.data.tokenization.table import TokenTable
-from raylm.training.callbacks.base import Run
-from raylm.training.worker.data import WorkerData
+from raylm.trainer.callbacks.base import Run
+from raylm.trainer.data import WorkerData
 
 
 def build_table(rows: Iterable[dict[str, object]] = ()) -> TokenTable:

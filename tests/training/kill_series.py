@@ -21,7 +21,7 @@ import torch
 from raylm.runs.checkpoints.layout import find_newest_checkpoint, list_checkpoint_folders, read_meta
 from raylm.runs.checkpoints.reader import SavedState
 from raylm.runs.metrics import read_metrics
-from tests.training.support import Rows, make_config, run_in_process
+from tests.trainer.support import Rows, make_config, run_in_process
 
 STEPS = 60
 

@@ -19,7 +19,7 @@ from raylm.data.tokenization.raw_tables import read_files
 from raylm.data.tokenization.source import TokenizerSource
 from raylm.data.tokenization.table import TokenTable
 from tests.support.worker_data import build_table
-from tests.training.support import Rows
+from tests.trainer.support import Rows
 
 
 @cache

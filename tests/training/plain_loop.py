@@ -10,7 +10,7 @@ from torch.nn.functional import cross_entropy
 
 from raylm.config.train import TrainConfig
 from raylm.runs.metrics import read_metrics
-from tests.training.support import Rows, find_sequences, make_plan, read_checkpoint, run_in_process
+from tests.trainer.support import Rows, find_sequences, make_plan, read_checkpoint, run_in_process
 
 SETTINGS = (
     "run.seed=4",

@@ -22,10 +22,10 @@ from raylm.runs.checkpoints.state import TensorRange
 from raylm.runs.checkpoints.writer import CheckpointWriter
 from raylm.runs.metrics import MetricsWriter
 from raylm.runs.storage import keep_history_stored
+from raylm.trainer.job import Layout, Resources, WorkerJob
 from raylm.training.attempt import begin_attempt, open_run
-from raylm.training.checks.run import check_run
 from raylm.training.data.datasets import prepare_data
-from raylm.training.job import Layout, Resources, WorkerJob
+from raylm.training.preflight import check_run
 from raylm.training.resolve import ResolvedRun
 from tests.support.auto import choose_cpu_layout
 from tests.support.fake_hub import FakeHub

@@ -7,10 +7,10 @@ import transformers
 from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError, ModelError, RaylmError
 from raylm.training.callbacks import Callback
-from raylm.training.checks.run import check_run
+from raylm.training.preflight import check_run
 from tests.support.conversations import PAIRS
 from tests.support.tiny_model import CHATML, build_tiny_model
-from tests.training.support import make_config
+from tests.trainer.support import make_config
 
 THINKS = "{% macro thinks() %}{{ '<think>' if enable_thinking }}{% endmacro %}" + CHATML + "{{ thinks() }}"
 

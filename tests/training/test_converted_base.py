@@ -11,13 +11,13 @@ from raylm.exporting.merge import run_merge
 from raylm.models.files.folder import read_json
 from raylm.models.files.weight_files import resolve_weights_folder
 from raylm.storage.files import get_user_cache
+from raylm.trainer.model_files import fetch_models
 from raylm.training.planning.estimator import build_meta_module
 from raylm.training.resolve import resolve, resolve_with_tokenizer
-from raylm.training.worker.model_files import fetch_models
 from tests.support.conversations import PAIRS, WriteDataset
 from tests.support.published_models import compare_with_base
 from tests.support.ranks import Ranks
-from tests.training.support import CPU, Rows, make_config, run_in_process
+from tests.trainer.support import CPU, Rows, make_config, run_in_process
 
 pytestmark = pytest.mark.integration
 

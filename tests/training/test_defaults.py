@@ -17,7 +17,7 @@ from raylm.runs.attempts import read_attempts
 from raylm.training.resolve import resolve
 from tests.support import in_process
 from tests.support.conversations import PAIRS, write_conversations
-from tests.training.support import Rows, make_attempt, make_config, run_in_process
+from tests.trainer.support import Rows, make_attempt, make_config, run_in_process
 
 pytestmark = pytest.mark.integration
 

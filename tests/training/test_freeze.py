@@ -14,7 +14,7 @@ from raylm.models.prepare import freeze
 from raylm.optim.build import build_optimizer
 from raylm.runs.checkpoints.layout import find_newest_checkpoint
 from tests.support.tiny_model import build_tiny_model
-from tests.training.support import Rows, make_config, read_checkpoint, run_in_process
+from tests.trainer.support import Rows, make_config, read_checkpoint, run_in_process
 
 ROWS = Rows()
 

@@ -28,8 +28,8 @@ from tests.support.probe import start_probe
 from tests.support.published_models import Published
 from tests.support.ranks import Ranks, train_rank
 from tests.support.vllm_programs import VllmPrograms
+from tests.trainer.support import CPU, load_module, make_config, read_checkpoint, run_in_process
 from tests.training.picture_rows import PictureRows
-from tests.training.support import CPU, load_module, make_config, read_checkpoint, run_in_process
 
 pytestmark = pytest.mark.integration
 

@@ -11,8 +11,8 @@ import torch
 
 from raylm.runs.checkpoints.layout import find_newest_checkpoint
 from raylm.runs.metrics import read_metrics
+from tests.trainer.support import Rows, make_config, read_checkpoint, run_in_process
 from tests.training.kill_series import STEPS
-from tests.training.support import Rows, make_config, read_checkpoint, run_in_process
 
 ROOT = Path(__file__).parents[2]
 NUM_KILLS = 2

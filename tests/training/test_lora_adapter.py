@@ -17,7 +17,7 @@ from raylm.errors import ModelError
 from raylm.runs.run_dir import RunDir
 from raylm.training.resolve import make_paths_absolute, resolve, resolve_with_tokenizer
 from tests.support.tiny_model import build_tiny_model, build_tokenizer
-from tests.training.support import Rows, make_config, run_in_process
+from tests.trainer.support import Rows, make_config, run_in_process
 
 pytestmark = pytest.mark.integration
 

@@ -19,11 +19,11 @@ from raylm.engines.vllm_engine import make_model_options
 from raylm.errors import ConfigError, ModelError
 from raylm.models.load import read_stored_dtype
 from raylm.models.template_defaults import set_default_system
-from raylm.training.checks.run import check_run
+from raylm.training.preflight import check_run
 from tests.support.conversations import PAIRS
 from tests.support.fake_hub import FakeHub
 from tests.support.tiny_model import CHATML, build_tiny_model, build_tokenizer
-from tests.training.support import ONE_MICRO_BATCH, Rows, make_config, run_in_process
+from tests.trainer.support import ONE_MICRO_BATCH, Rows, make_config, run_in_process
 
 pytestmark = pytest.mark.integration
 

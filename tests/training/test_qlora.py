@@ -26,7 +26,7 @@ from raylm.runs.checkpoints.layout import find_newest_checkpoint
 from raylm.training.resolve import resolve, resolve_with_tokenizer
 from tests.models.bnb_reference import dequantize_model
 from tests.support.conversations import PAIRS
-from tests.training.support import ONE_MICRO_BATCH, Rows, make_config, read_checkpoint, run_in_process
+from tests.trainer.support import ONE_MICRO_BATCH, Rows, make_config, read_checkpoint, run_in_process
 
 pytestmark = pytest.mark.integration
 

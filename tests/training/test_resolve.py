@@ -9,7 +9,7 @@ from raylm.training.data.datasets import prepare_data
 from raylm.training.resolve import resolve, resolve_lengths
 from tests.data.support import chat, write_rows
 from tests.support.tiny_model import build_tiny_model
-from tests.training.support import make_attempt, make_config
+from tests.trainer.support import make_attempt, make_config
 
 AUTO = "data.max_seq_len=auto"
 

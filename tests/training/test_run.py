@@ -18,7 +18,7 @@ from raylm.training.callbacks import Callback, Run
 from raylm.training.launch.in_process import fits_in_process
 from tests.support.conversations import PAIRS, WriteDataset
 from tests.support.in_process import train
-from tests.training.support import make_config
+from tests.trainer.support import make_config
 
 TINY = Path(__file__).parents[2] / "examples/tiny.yaml"
 UNCLOSED_LOG = """

@@ -13,7 +13,7 @@ from raylm.models.load import load_model
 from raylm.objectives.module import LossModule
 from raylm.optim.checks import check_optimizer_use
 from raylm.runs.checkpoints.layout import list_checkpoints
-from tests.training.support import Rows, make_config, make_plan, read_checkpoint, run_in_process
+from tests.trainer.support import Rows, make_config, make_plan, read_checkpoint, run_in_process
 
 ROWS = Rows()
 SETTINGS = (

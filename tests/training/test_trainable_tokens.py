@@ -22,7 +22,7 @@ from raylm.models.lora.apply import add_lora, add_trainable_tokens
 from raylm.runs.checkpoints.layout import find_newest_checkpoint
 from tests.support.in_process import train
 from tests.support.tiny_model import build_tiny_model
-from tests.training.support import (
+from tests.trainer.support import (
     ONE_MICRO_BATCH,
     Rows,
     find_sequences,

@@ -15,8 +15,8 @@ from raylm.models.load import load_model
 from raylm.objectives.module import LossModule
 from tests.support.probe import start_probe
 from tests.support.vision_models import ARCHITECTURES, NEED_TORCHVISION, build_vision_model
+from tests.trainer.support import CPU, load_module, make_config
 from tests.training.picture_rows import PictureRows
-from tests.training.support import CPU, load_module, make_config
 
 
 def _inputs(processor: Any, folder: Path, line: str) -> dict[str, torch.Tensor]:

@@ -10,7 +10,7 @@ from ray import tune
 from ray.tune.schedulers import FIFOScheduler
 from ray.tune.search import Searcher
 
-from raylm.training.job import Resources
+from raylm.trainer.job import Resources
 from raylm.tuning.ray_tune import ResumingSearcher, run_on_tune
 from raylm.tuning.recorder import TrialRecorder
 from tests.tuning.support import RATE, SIGNS, make_recorder, make_reports, make_trial_configs, make_tune_trial

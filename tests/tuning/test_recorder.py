@@ -17,7 +17,7 @@ from raylm.tuning.recorder import TrialRecorder
 from raylm.tuning.trainable import TrialFailedError, describe_trial_failure
 from raylm.tuning.trials import Trial, TrialState, read_trials, write_trial
 from tests.support.conversations import PAIRS, WriteDataset
-from tests.training.support import make_attempt
+from tests.trainer.support import make_attempt
 from tests.tuning.support import (
     SIGNS,
     list_trials_with_checkpoints,

@@ -12,7 +12,7 @@ from raylm.config.load import load_config
 from raylm.config.sweep import ResourcesConfig
 from raylm.config.train import TrainConfig
 from raylm.errors import ClusterError, ConfigError
-from raylm.training.job import Resources
+from raylm.trainer.job import Resources
 from raylm.tuning.ray_tune import request_resources
 from raylm.tuning.resources import count_local_cpus, plan_resources
 from tests.tuning.support import make_trial_configs

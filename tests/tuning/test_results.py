@@ -21,7 +21,7 @@ from raylm.runs.checkpoints.state import TensorRange
 from raylm.runs.checkpoints.writer import CheckpointWriter
 from raylm.runs.metrics import read_metrics
 from raylm.storage.urls import hide_secrets
-from raylm.training.job import Resources
+from raylm.trainer.job import Resources
 from raylm.training.planning.hardware import Machines
 from raylm.tuning.datasets import SweepData
 from raylm.tuning.results import finish_sweep
@@ -31,7 +31,7 @@ from raylm.tuning.trials import Trial, TrialReport, write_trial
 from raylm.utils.formatting import align_columns, unwrap_labeled
 from tests.reports.pages.parsing import NASTY, Page
 from tests.support.conversations import WriteDataset
-from tests.training.support import make_attempt
+from tests.trainer.support import make_attempt
 from tests.tuning.support import (
     RATE,
     SIGNS,

@@ -14,7 +14,7 @@ from raylm.errors import HostMemoryError, RunDirError, TrainingError
 from raylm.runs.attempts import read_attempts
 from raylm.runs.control import NO_IMPROVEMENT, STOP_FILE, TIME_LIMIT
 from raylm.runs.run_dir import RunDir
-from raylm.training.job import Resources
+from raylm.trainer.job import Resources
 from raylm.training.planning.hardware import Machines
 from raylm.tuning.datasets import SweepData
 from raylm.tuning.trainable import RunningTrial, SweepTrial, TrialFailedError

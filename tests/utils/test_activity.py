@@ -7,7 +7,7 @@ import pytest
 from raylm.models.files.download import watch_hub_download
 from raylm.utils.activity import listen_to_activity
 from tests.support.waiting import wait_until
-from tests.training.support import Rows, make_config, run_in_process
+from tests.trainer.support import Rows, make_config, run_in_process
 
 
 def test_a_download_is_reported_only_when_it_grows(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -69,7 +69,7 @@ class PackedBatch:
     """Vision-language models: extra model inputs that hold the pixels. Empty without images."""
     group: "ProcessGroup | None" = None
     """Sequence parallelism: the process group that the tokens are split across
-    (training/strategies/sequence_parallel.py). seq_lengths still describes the full batch."""
+    (trainer/strategies/sequence_parallel.py). seq_lengths still describes the full batch."""
 
     @property
     def num_tokens(self) -> int:

@@ -1,4 +1,4 @@
-"""Reads averaged weights, which are stored in the optimizer state (training/callbacks/ema.py)."""
+"""Reads averaged weights, which are stored in the optimizer state (trainer/callbacks/ema.py)."""
 
 from collections.abc import Mapping
 

@@ -20,7 +20,7 @@ from raylm.errors import ClusterError, RaylmError, join_names
 from raylm.runs.run_dir import RunDir, resolve_storage_uri
 from raylm.storage.filesystem import ARROW_SCHEMES, get_scheme
 from raylm.storage.remote_path import RemotePath
-from raylm.training.job import Resources
+from raylm.trainer.job import Resources
 from raylm.training.launch.nodes import list_rollout_demands, make_unshared_error
 from raylm.training.resume.fingerprint import list_code_files
 

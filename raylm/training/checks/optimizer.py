@@ -18,8 +18,8 @@ from raylm.errors import ConfigError, RaylmError
 from raylm.optim.build import build_optimizer, list_arguments, load_optimizer_class
 from raylm.optim.registry import is_own_optimizer, suggest_built_in
 from raylm.runs.checkpoints.state import EMA, collect_state, restore_state
-from raylm.training.strategies.base import select_trained
-from raylm.training.strategies.sharded_optimizer import OneRankOptimizer, ParameterShard
+from raylm.trainer.strategies.base import select_trained
+from raylm.trainer.strategies.sharded_optimizer import OneRankOptimizer, ParameterShard
 from raylm.user_code.imports import describe_error, remove_fingerprint
 from raylm.utils.display import warn_once
 

@@ -31,9 +31,9 @@ from raylm.runs.metrics import EventsWriter
 from raylm.runs.run_dir import COUNTS_FILE, REJECTED_FILE, RunDir
 from raylm.runs.worker_log import log_actor_to_events
 from raylm.storage.files import write_atomically
+from raylm.trainer.data import WorkerData
+from raylm.trainer.job import WorkerJob
 from raylm.training.data.datasets import PreparedData, open_reader, select_training_rows
-from raylm.training.job import WorkerJob
-from raylm.training.worker.data import WorkerData
 from raylm.utils.formatting import format_count, format_labeled
 
 if TYPE_CHECKING:

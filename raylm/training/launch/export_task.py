@@ -21,7 +21,7 @@ from raylm.runs.metrics import EventsWriter, Phase
 from raylm.runs.run_dir import RunDir
 from raylm.runs.worker_log import log_to_events
 from raylm.storage.remote_path import AnyPath, retry
-from raylm.training.job import WorkerJob, WorkerResult
+from raylm.trainer.job import WorkerJob, WorkerResult
 from raylm.training.launch.failures import describe_lost_worker, explain_in_phase, record_failure
 from raylm.training.launch.file_sync import send_small_files, start_receiver
 from raylm.training.launch.nodes import count_cpus, wait_for_results

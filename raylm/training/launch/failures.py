@@ -23,7 +23,7 @@ from raylm.errors import (
 )
 from raylm.runs.metrics import Phase, read_events
 from raylm.runs.run_dir import RunDir
-from raylm.training.job import WorkerJob
+from raylm.trainer.job import WorkerJob
 from raylm.training.launch.out_of_memory import explain_memory
 
 _FULL_DISK = ("No space left on device", "Disk quota exceeded")

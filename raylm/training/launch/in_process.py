@@ -13,10 +13,10 @@ from raylm.cluster.ray_internals import is_node_draining
 from raylm.config.train import TrainConfig
 from raylm.runs.storage import upload_history
 from raylm.runs.worker_log import log_to_events
-from raylm.training.job import THIS_PROCESS, Launcher, WorkerJob, WorkerResult
+from raylm.trainer.data import WorkerData
+from raylm.trainer.job import THIS_PROCESS, Launcher, WorkerJob, WorkerResult
 from raylm.training.launch.failures import explain_worker_errors, record_failure
 from raylm.training.launch.nodes import read_node_resources, resolve_use_gpu
-from raylm.training.worker.data import WorkerData
 from raylm.utils.cores import count_cores
 
 
@@ -34,7 +34,7 @@ def train_in_process(job: WorkerJob, data: WorkerData) -> WorkerResult:
     """Trains as the only worker. If that fails, marks the run as failed and raises the error."""
     import torch
 
-    from raylm.training.worker.main import train_worker
+    from raylm.trainer.main import train_worker
     from raylm.utils.device import check_gpu, release_freed_memory
 
     if job.resources.use_gpu:

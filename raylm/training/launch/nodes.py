@@ -24,7 +24,7 @@ from raylm.config.shared import ClusterConfig
 from raylm.config.train import TrainConfig
 from raylm.errors import ClusterError, first_line, join_names
 from raylm.runs.run_dir import RunDir
-from raylm.training.job import Resources
+from raylm.trainer.job import Resources
 from raylm.utils.cores import count_cores, read_requested_threads
 from raylm.utils.formatting import format_count
 

@@ -30,7 +30,7 @@ from raylm.runs.run_dir import RunDir
 from raylm.runs.storage import upload_history
 from raylm.runs.worker_log import log_to_events
 from raylm.storage.remote_path import AnyPath, retry
-from raylm.training.job import Launcher, Resources, WorkerJob, WorkerResult
+from raylm.trainer.job import Launcher, Resources, WorkerJob, WorkerResult
 from raylm.training.launch.failures import (
     describe_lost_workers,
     explain_error,
@@ -60,7 +60,7 @@ if TYPE_CHECKING:
     from ray.train import Result, UserCallback
     from ray.train.torch import TorchConfig, TorchTrainer
 
-    from raylm.training.worker.data import WorkerData
+    from raylm.trainer.data import WorkerData
 
 _SHORT_WAIT_S = 10.0
 """How long a run waits for resources before it says so."""
@@ -90,8 +90,8 @@ def train_func(train_loop_config: dict[str, Any]) -> WorkerResult:
         log_to_events(job.run_dir.path, rank=rank, is_driver=False),
     ):
         import_model_code(job.config, owns_process=True)
-        from raylm.training.worker.first_collective import run_first_collective
-        from raylm.training.worker.main import train_worker
+        from raylm.trainer.first_collective import run_first_collective
+        from raylm.trainer.main import train_worker
 
         device = ray.train.torch.get_device() if job.resources.use_gpu else torch.device("cpu")
         cpus_per_rank = max(1, count_cpus() // context.get_local_world_size())
@@ -357,7 +357,7 @@ def _find_cause(error: Exception, job: WorkerJob) -> Exception:
 
 
 def _report_to_ray_train(metrics: dict[str, float], checkpoint: AnyPath | None) -> None:
-    """Calls `ray.train.report` for training/callbacks/reports.py.
+    """Calls `ray.train.report` for trainer/callbacks/reports.py.
 
     Ray Train accepts only checkpoints in its own folder, and refuses to restore its state if one of them is missing.
     But raylm deletes old checkpoints, and a copy would double the time and the space. So Ray Train gets a pointer that

@@ -14,19 +14,19 @@ from raylm.errors import ConfigError
 from raylm.models.gradient_checkpointing import resolve_checkpointing
 from raylm.models.nf4 import count_original_elements
 from raylm.models.structure import unwrap_model
-from raylm.training.checks.cluster import check_device
-from raylm.training.data.datasets import check_validation_sets, make_prompt_options
-from raylm.training.data.steps import choose_steps, describe_choice, plan_order, warn_about_run_length
-from raylm.training.data.workload import MicroBatchShape, Workload, choose_micro_batch_tokens
-from raylm.training.micro_batches import (
+from raylm.trainer.micro_batches import (
     PackingEstimate,
     estimate_packing,
     find_obstacle,
     make_packing_options,
-    warn_about_idle_workers,
     warn_about_small_micro_batches,
     warn_about_split_turns,
 )
+from raylm.training.checks.cluster import check_device
+from raylm.training.data.datasets import check_validation_sets, make_prompt_options
+from raylm.training.data.idle_workers import warn_about_idle_workers
+from raylm.training.data.steps import choose_steps, describe_choice, plan_order, warn_about_run_length
+from raylm.training.data.workload import MicroBatchShape, Workload, choose_micro_batch_tokens
 from raylm.training.planning.advice import advise_settings, list_overrides
 from raylm.training.planning.duration import Duration, count_extra_flops, estimate_duration
 from raylm.training.planning.hardware import PROCESS_BYTES, Machines, find_planned_machines

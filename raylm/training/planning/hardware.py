@@ -13,7 +13,7 @@ from raylm.cluster.placement import Node, sum_resource
 from raylm.config.engine import count_engine_gpus
 from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError
-from raylm.training.job import Resources
+from raylm.trainer.job import Resources
 from raylm.training.launch.nodes import divide_gpus, list_rollout_demands, resolve_use_gpu
 
 PROCESS_BYTES = 600 * 2**20

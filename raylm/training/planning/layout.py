@@ -15,13 +15,13 @@ from raylm.errors import DoesNotFitError, HostMemoryError, OutOfMemoryError, Ray
 from raylm.models.structure import unwrap_model
 from raylm.runs.changes import MAY_CHANGE, matches
 from raylm.runs.run_dir import RunDir
+from raylm.trainer.job import Layout, WorkerJob
+from raylm.trainer.micro_batches import estimate_packing, find_obstacle, make_packing_options
 from raylm.training.checks.disk import find_disk_shortage
 from raylm.training.checks.optimizer import check_own_optimizer
 from raylm.training.data.datasets import PreparedData
 from raylm.training.data.workload import Workload, choose_micro_batch_tokens
-from raylm.training.job import Layout, WorkerJob
 from raylm.training.launch.failures import record_failure
-from raylm.training.micro_batches import estimate_packing, find_obstacle, make_packing_options
 from raylm.training.planning.advice import Settings, advise_after_failure, advise_settings, list_overrides
 from raylm.training.planning.duration import estimate_min_seconds
 from raylm.training.planning.hardware import Machines

@@ -1,4 +1,4 @@
-"""Plans memory for LISA's active blocks and offloaded master weights (training/strategies/master_weights.py)."""
+"""Plans memory for LISA's active blocks and offloaded master weights (trainer/strategies/master_weights.py)."""
 
 import itertools
 
@@ -8,7 +8,7 @@ from torch import nn
 from raylm.config.train import TrainConfig
 from raylm.models.structure import get_decoder_blocks
 from raylm.objectives.module import LossModule
-from raylm.training.strategies.master_weights import list_block_matrices
+from raylm.trainer.strategies.master_weights import list_block_matrices
 from raylm.utils.dtypes import DTYPES
 
 

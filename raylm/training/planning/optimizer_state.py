@@ -19,8 +19,8 @@ from raylm.config.trainer import OptimizerConfig
 from raylm.optim.build import build_optimizer, is_hidden, load_optimizer_class, replace_rates, set_default_foreach
 from raylm.optim.registry import get_optimizer_spec, is_own_optimizer
 from raylm.runs.checkpoints.state import assign_owners
+from raylm.trainer.strategies.sharded_optimizer import BUCKET_ELEMENTS
 from raylm.training.planning.trace import CPU, LiveMemoryMode
-from raylm.training.strategies.sharded_optimizer import BUCKET_ELEMENTS
 
 _BLOCK = 256
 """Number of elements that share a scale in 8-bit state."""

@@ -17,9 +17,9 @@ from raylm.models.structure import unwrap_model
 from raylm.optim.checks import check_optimizer_use
 from raylm.runs.run_dir import dump_stored_settings
 from raylm.storage.urls import redact_secrets
+from raylm.trainer.job import WorkerJob
 from raylm.training.attempt import OpenRun
 from raylm.training.data.workload import Workload
-from raylm.training.job import WorkerJob
 from raylm.training.launch.failures import is_crash, record_failure
 from raylm.training.planning.advice import Settings, list_overrides, remove_strategy_sections
 from raylm.training.planning.estimator import load_estimator

@@ -22,9 +22,10 @@ from raylm.models.load import load_model_config, select_attention
 from raylm.objectives.load import choose_training_precision
 from raylm.objectives.roles import find_setting_obstacle
 from raylm.optim.checks import check_optimizer_use
+from raylm.trainer.job import Layout
+from raylm.trainer.micro_batches import estimate_packing, make_packing_options
+from raylm.training.data.idle_workers import MAX_QUIET_IDLING
 from raylm.training.data.workload import Workload, choose_micro_batch_tokens
-from raylm.training.job import Layout
-from raylm.training.micro_batches import MAX_QUIET_IDLING, estimate_packing, make_packing_options
 from raylm.training.planning.engines import EngineMemory, estimate_engine_memory
 from raylm.training.planning.estimator import MemoryEstimator, load_estimator
 from raylm.training.planning.hardware import PROCESS_BYTES, Machines

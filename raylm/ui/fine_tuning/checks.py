@@ -47,7 +47,7 @@ def _check_cached(config_json: str) -> CheckedRows:
     config = TrainConfig.model_validate_json(config_json)
     with IMPORT_LOCK, tempfile.TemporaryDirectory(prefix="raylm-check-") as empty_run_dir:
         from raylm.data.inspection.preview import check_dataset, preview_rows
-        from raylm.training.checks.run import check_planned_run
+        from raylm.training.preflight import check_planned_run
 
         run = config.run.model_copy(update={"output": empty_run_dir})
         resolved = check_planned_run(config.model_copy(update={"run": run}))

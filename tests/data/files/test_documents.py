@@ -32,7 +32,7 @@ from raylm.training.resolve import resolve
 from tests.data.remote_support import read, values_of
 from tests.data.support import open_train, write_rows
 from tests.support.in_process import train
-from tests.training.support import make_config
+from tests.trainer.support import make_config
 
 DIALOGUE = "".join(f"User: When does shop {number} open?\nChatbot: At nine.\n\n" for number in range(60))
 LAYOUTS = {

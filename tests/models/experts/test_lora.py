@@ -32,7 +32,7 @@ from tests.support.families import FAMILIES, build_random_model
 from tests.support.published_models import FORMS, Published, build_published
 from tests.support.small_updates import LORA, load, train_and_export
 from tests.support.tiny_model import build_tokenizer
-from tests.training.support import CPU, make_config
+from tests.trainer.support import CPU, make_config
 
 pytestmark = pytest.mark.integration
 

@@ -24,7 +24,7 @@ from raylm.utils.device import autocast
 from raylm.utils.dtypes import DTYPES
 from tests.models.bnb_reference import dequantize
 from tests.support.families import EXPERTS, FAMILIES, build_config, build_random_model
-from tests.training.support import CPU, load_module, make_config
+from tests.trainer.support import CPU, load_module, make_config
 
 SEQUENCES = [np.arange(3, 24, dtype=np.int32), np.arange(60, 49, -1, dtype=np.int32)]
 INTEGRATION = pytest.mark.integration

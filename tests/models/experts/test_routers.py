@@ -21,7 +21,7 @@ from tests.support.gradient_check import CHECK, CHECKPOINTING, SHARDED, run_chec
 from tests.support.gradient_faults import AGREE, FAULTS, plant_fault
 from tests.support.probe import start_probe
 from tests.support.ranks import Ranks
-from tests.training.support import make_config
+from tests.trainer.support import make_config
 
 DEEP = {"num_hidden_layers": 8, "num_local_experts": 8, "num_experts_per_tok": 2, "initializer_range": 0.1}
 BF16 = "training.precision=bf16"

@@ -13,7 +13,7 @@ from raylm.models.load import load_as_stored, load_for_sharding, load_model, rea
 from tests.support.published_models import build_published, compare_with_base, read_tensors, store_as
 from tests.support.small_updates import build_bf16_model, train_and_export
 from tests.support.tiny_model import build_tokenizer
-from tests.training.support import CPU
+from tests.trainer.support import CPU
 
 FP32_IN_ROUTERS = {"e_score_correction_bias"}
 if "gate.weight" in Glm4MoePreTrainedModel._keep_in_fp32_modules_strict:  # in Transformers 5.27

@@ -20,8 +20,8 @@ from raylm.models.lora.apply import add_lora
 from raylm.models.lora.files import adopt_adapter_settings
 from raylm.models.tokenizer import load_tokenizer
 from raylm.objectives.module import LossModule
-from raylm.training.step import train_step
-from raylm.training.strategies.base import SingleStrategy
+from raylm.trainer.step import train_step
+from raylm.trainer.strategies.base import SingleStrategy
 from tests.support.tiny_model import build_tiny_model, merge
 
 

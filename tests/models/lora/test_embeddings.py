@@ -17,8 +17,8 @@ from tests.support.published_models import build_published
 from tests.support.ranks import Ranks, train_rank
 from tests.support.stages import configure_sft
 from tests.support.tiny_model import build_tiny_model, build_tokenizer
-from tests.training.strategies.support import SEND_FP32
-from tests.training.support import Rows, make_config
+from tests.trainer.strategies.support import SEND_FP32
+from tests.trainer.support import Rows, make_config
 
 pytestmark = pytest.mark.integration
 

@@ -19,7 +19,7 @@ from raylm.runs.run_dir import RunDir
 from raylm.storage.remote_path import RemotePath
 from raylm.training.checks.disk import DiskShortage, find_disk_shortage
 from tests.support.fake_hub import FakeHub
-from tests.training.support import Rows, make_config, run_in_process
+from tests.trainer.support import Rows, make_config, run_in_process
 
 MODEL = {
     "config.json": b"{}",

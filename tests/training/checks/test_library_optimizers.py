@@ -25,7 +25,7 @@ from raylm.tuning.trial_configs import TrialConfigs
 from tests.data.support import write_rows
 from tests.optim import own
 from tests.support.ranks import Ranks, train_rank
-from tests.training.support import Rows, find_sequences, make_config, make_plan, read_checkpoint, run_in_process
+from tests.trainer.support import Rows, find_sequences, make_config, make_plan, read_checkpoint, run_in_process
 
 ROWS = Rows(32)
 RATE = 1e-3

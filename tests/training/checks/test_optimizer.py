@@ -20,21 +20,21 @@ from raylm.config.train import TrainConfig
 from raylm.config.trainer import OptimizerConfig
 from raylm.errors import ConfigError
 from raylm.runs.metrics import read_metrics
+from raylm.trainer.step import train_step
+from raylm.trainer.strategies import sharded_optimizer
 from raylm.training.checks.optimizer import check_own_optimizer
-from raylm.training.checks.run import check_run
 from raylm.training.planning.optimizer_state import estimate_state_bytes
+from raylm.training.preflight import check_run
 from raylm.training.resolve import make_inputs_absolute
 from raylm.training.resume.fingerprint import digest_code
-from raylm.training.step import train_step
-from raylm.training.strategies import sharded_optimizer
 from raylm.tuning.trial_configs import TrialConfigs
 from raylm.user_code.imports import name_object
 from tests.data.support import write_rows
 from tests.optim import own
 from tests.support import in_process
 from tests.support.ranks import Ranks, train_rank
-from tests.training.strategies.cells import strategy_of
-from tests.training.support import Rows, find_sequences, make_config, make_plan, read_checkpoint, run_in_process
+from tests.trainer.strategies.cells import strategy_of
+from tests.trainer.support import Rows, find_sequences, make_config, make_plan, read_checkpoint, run_in_process
 
 OWN = own.__file__
 REQUIRED = {"model": "m", "data": "d", "learning_rate": 0.01}

@@ -33,7 +33,7 @@ from tests.data.support import chat, make_texts, user, write_rows
 from tests.serving.lora.support import build_adapter
 from tests.support.conversations import PAIRS
 from tests.support.tiny_model import CHATML, build_tiny_model
-from tests.training.support import make_config
+from tests.trainer.support import make_config
 
 
 def prepare(config: TrainConfig, folder: Path) -> PreparedData:

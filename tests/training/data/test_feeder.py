@@ -17,7 +17,7 @@ from raylm.training.data.datasets import PreparedData, prepare_data
 from raylm.training.data.feeder import Feeder, FeederJob, WindowChecker, collect_reports
 from raylm.training.resolve import resolve
 from tests.data.support import BUG_ROW, break_parser, write_rows
-from tests.training.support import make_config
+from tests.trainer.support import make_config
 
 NUM_ROWS = 200
 TOO_LONG = {"prompt": "q", "completion": "a b " * 11}

@@ -22,7 +22,7 @@ from raylm.training.data.steps import (
 )
 from tests.data.support import make_length_table
 from tests.support.auto import fill_auto
-from tests.training.support import make_config
+from tests.trainer.support import make_config
 
 TABLE = make_length_table([64] * 96)
 """An epoch has 6 steps of 16 examples."""

@@ -20,14 +20,14 @@ from raylm.errors import CheckpointError, TrainingError
 from raylm.runs.checkpoints.layout import find_checkpoint
 from raylm.runs.metrics import EXPORT_PERCENT, JsonlTail, read_events
 from raylm.runs.run_dir import RunDir
-from raylm.training.job import WorkerJob, WorkerResult
+from raylm.trainer.job import WorkerJob, WorkerResult
 from raylm.training.launch import export_task
 from raylm.training.launch.export_task import choose_export_node, export_trained_model, run_export
 from tests.support.conversations import PAIRS
 from tests.support.processes import command_line
 from tests.support.tiny_model import build_tiny_model
 from tests.support.waiting import wait_until
-from tests.training.support import ONE_MICRO_BATCH, Rows, make_attempt, make_config, read_checkpoint, run_in_process
+from tests.trainer.support import ONE_MICRO_BATCH, Rows, make_attempt, make_config, read_checkpoint, run_in_process
 
 ROWS = Rows()
 BEST_OF_TWO = (

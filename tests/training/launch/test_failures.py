@@ -12,7 +12,7 @@ from ray.train.v2._internal.exceptions import WorkerHealthCheckFailedError
 from raylm.errors import CheckpointError, ClusterError, FirstStepError, RunDirError, TrainingError
 from raylm.runs.metrics import EventsWriter
 from raylm.runs.run_dir import RunDir
-from raylm.training.job import WorkerJob
+from raylm.trainer.job import WorkerJob
 from raylm.training.launch.failures import (
     describe_lost_worker,
     describe_lost_workers,
@@ -20,7 +20,7 @@ from raylm.training.launch.failures import (
     find_first_step_crash,
     find_non_retryable_error,
 )
-from tests.training.support import make_config
+from tests.trainer.support import make_config
 
 
 @pytest.fixture

@@ -12,8 +12,8 @@ from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.errors import ClusterError
 from raylm.runs.run_dir import RunDir
+from raylm.trainer.job import Resources
 from raylm.training.checks.cluster import check_cluster, find_missing, list_worker_inputs
-from raylm.training.job import Resources
 from raylm.training.launch.nodes import check_connections, choose_interface, find_resources, open_port, plan_resources
 from raylm.utils.device import check_gpu
 

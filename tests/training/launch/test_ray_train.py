@@ -13,7 +13,7 @@ from raylm.errors import ClusterError, TrainingError
 from raylm.runs.control import STOP_FILE
 from raylm.runs.metrics import Phase, read_events
 from raylm.runs.run_dir import RunDir
-from raylm.training.job import Resources, WorkerJob
+from raylm.trainer.job import Resources, WorkerJob
 from raylm.training.launch.ray_train import _select_backend, _StartTimeout, configure_trainer, supervise
 from tests.support.conversations import PAIRS, WriteDataset
 from tests.support.ray_head import BIN, head_node

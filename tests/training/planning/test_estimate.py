@@ -11,7 +11,7 @@ from raylm.training.planning.layout import check_memory
 from raylm.training.planning.plan import Plan
 from tests.data.support import write_rows
 from tests.support.tiny_model import build_tiny_model
-from tests.training.support import make_config
+from tests.trainer.support import make_config
 
 pytestmark = pytest.mark.integration
 

@@ -9,8 +9,8 @@ from transformers.models.llama.modeling_llama import LlamaMLP
 
 from raylm.models.gradient_checkpointing import resolve_checkpointing
 from tests.support.model_sizes import plan_memory
+from tests.trainer.support import make_config
 from tests.training.planning.support import LLAMA_3_8B, save_without_weights
-from tests.training.support import make_config
 
 
 def test_blocks_are_compiled_after_a_trace(tiny_model_dir: Path, tmp_path: Path) -> None:

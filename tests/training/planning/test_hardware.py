@@ -9,7 +9,7 @@ from raylm.cluster.placement import Node
 from raylm.errors import ConfigError
 from raylm.training.planning.hardware import PROCESS_BYTES, find_planned_machines, select_machines
 from tests.support.machines import H100
-from tests.training.support import make_config
+from tests.trainer.support import make_config
 
 GIB = 2**30
 NODES = [Node({}), Node({"CPU": 64, "GPU": 8}), Node({"CPU": 64, "GPU": 8})]

@@ -22,21 +22,21 @@ from raylm.models.load import load_model
 from raylm.models.prepare import prepare_model
 from raylm.objectives.module import LossModule
 from raylm.optim.build import build_optimizer
-from raylm.training.checks.run import check_run
+from raylm.trainer.step import train_step
+from raylm.trainer.strategies.base import SingleStrategy
 from raylm.training.planning.estimate import Plan
 from raylm.training.planning.hardware import PROCESS_BYTES
 from raylm.training.planning.memory import STRATEGY_VARIANTS, Memory, format_strategy
 from raylm.training.planning.optimizer_state import estimate_state_bytes
 from raylm.training.planning.plan import _format_parts, _format_totals, format_plan
-from raylm.training.step import train_step
-from raylm.training.strategies.base import SingleStrategy
+from raylm.training.preflight import check_run
 from tests.data.support import write_rows
 from tests.support import in_process
 from tests.support.conversations import PAIRS
 from tests.support.settings import PLAIN_FULL
 from tests.support.small_updates import build_bf16_model
 from tests.support.tiny_model import build_tiny_model, build_tokenizer
-from tests.training.support import load_module, make_config
+from tests.trainer.support import load_module, make_config
 
 pytestmark = pytest.mark.integration
 

@@ -13,7 +13,7 @@ from transformers.models.qwen3_5 import modeling_qwen3_5
 from raylm.training.planning.estimator import build_meta_module
 from raylm.training.planning.memory import Memory
 from tests.support.model_sizes import GIB, plan_memory, write_config
-from tests.training.support import make_config
+from tests.trainer.support import make_config
 
 
 def _plan(folder: Path, method: str, *settings: str) -> Memory:

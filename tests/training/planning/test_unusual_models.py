@@ -12,7 +12,7 @@ from raylm.utils.display import warn_once
 from tests.data.support import write_rows
 from tests.support.architectures import save_tiny_model
 from tests.support.machines import RTX_4090, describe_machines, describe_run, describe_workload
-from tests.training.support import make_config
+from tests.trainer.support import make_config
 
 pytestmark = pytest.mark.integration
 

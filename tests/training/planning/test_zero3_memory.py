@@ -13,8 +13,8 @@ from raylm.training.callbacks import Callback, Run, StepResult
 from tests.support.model_sizes import plan_memory
 from tests.support.ranks import Ranks, train_rank
 from tests.support.tiny_model import build_tiny_model
+from tests.trainer.support import ONE_MICRO_BATCH, Rows, make_config
 from tests.training.planning.support import LLAMA_3_8B, save_without_weights
-from tests.training.support import ONE_MICRO_BATCH, Rows, make_config
 
 ZERO_3 = (
     "cluster.num_workers=2",

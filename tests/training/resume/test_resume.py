@@ -17,7 +17,7 @@ from raylm.runs.checkpoints.layout import find_newest_checkpoint, list_checkpoin
 from raylm.training.resume.pins import HubPins
 from raylm.training.resume.point import describe_resume
 from tests.support.in_process import train
-from tests.training.support import Rows, make_attempt, make_config, read_checkpoint, run_in_process
+from tests.trainer.support import Rows, make_attempt, make_config, read_checkpoint, run_in_process
 
 OLD = "a" * 40
 NEW = "b" * 40
@@ -187,7 +187,7 @@ def test_teachers_and_reward_models_keep_the_commit_of_a_named_branch(base: Path
 
 def test_a_resumed_run_takes_its_steps_with_the_new_rate(tiny_model_dir: Path, tmp_path: Path) -> None:
     """The optimizer state in the checkpoint must not restore the old learning rate.
-    tests/training/strategies/test_strategies.py tests other strategies."""
+    tests/trainer/strategies/test_strategies.py tests other strategies."""
     rows = Rows()
     run_in_process(make_config(tiny_model_dir, tmp_path / "run", "training.max_steps=2"), rows)
     start = find_newest_checkpoint(tmp_path / "run" / "checkpoints")

@@ -1,0 +1,173 @@
+"""Reads a checkpoint before the first step, and writes checkpoints at intervals and at the end."""
+
+import contextlib
+import logging
+import secrets
+import time
+from collections.abc import Callable, Iterable, Mapping
+from typing import Protocol
+
+import torch
+
+from raylm.config.metrics import is_batch_metric
+from raylm.errors import CheckpointError
+from raylm.runs.checkpoints.layout import CheckpointMeta, read_meta
+from raylm.runs.checkpoints.reader import SavedState
+from raylm.runs.checkpoints.state import EMA, TensorRange
+from raylm.runs.checkpoints.writer import CheckpointWriter
+from raylm.runs.control import REQUESTED, TIME_LIMIT
+from raylm.runs.metrics import Phase
+from raylm.runs.storage import check_ownership
+from raylm.storage.remote_path import retry
+from raylm.trainer.callbacks.base import Callback, Run, StepResult
+from raylm.trainer.callbacks.interval import Interval
+from raylm.trainer.host_memory import fits_in_host_memory
+
+logger = logging.getLogger(__name__)
+
+MAX_WRITING_RATIO = 0.05
+"""The default interval grows so that writing checkpoints takes at most this share of the run's time."""
+_POLL_S = 0.2
+
+
+class DataPosition(Protocol):
+    """Knows a run's place in its data (trainer/data.py)."""
+
+    def find_window_start(self, run: Run) -> tuple[int, ...]:
+        """Returns `CheckpointMeta.window_start`."""
+
+    def count_epochs(self, run: Run) -> int:
+        """Returns `CheckpointMeta.epoch`."""
+
+
+class Checkpoints(Callback):
+    """Schedules periodic checkpoints, and writes one whenever a callback requests it."""
+
+    def __init__(self, data: DataPosition, store_history: Callable[[], None]) -> None:
+        self._store_history = store_history
+        self._data = data
+        self._has_logged_waiting = False
+
+    def start(self, run: Run) -> None:
+        """Loads the checkpoint that the run resumes from, and creates the writer."""
+        job = run.job
+        strategy = run.strategy
+        config = run.config.checkpoint
+        if job.start_from:
+            state = SavedState(job.start_from, retry(read_meta, job.start_from))
+            strategy.load_state(state)
+            if run.scaler:
+                run.scaler.load_state(state)
+        self._interval = Interval(
+            run,
+            steps=config.interval_steps,
+            per_epoch=config.saves_per_epoch,
+            minutes=config.interval_minutes,
+        )
+        self._saved_at = time.monotonic()
+        if strategy.rank == 0:  # rank 0's writer deletes unfinished uploads, so the run must still be ours
+            retry(check_ownership, job.run_dir)
+        # A random name that all ranks share: the sum over ranks broadcasts rank 0's number.
+        token = torch.tensor(secrets.randbits(60) if strategy.rank == 0 else 0, device=strategy.device)
+        self._writer = CheckpointWriter(
+            job.run_dir.checkpoints,
+            rank=strategy.rank,
+            world_size=strategy.world_size,
+            token=f"{int(strategy.sum_over_ranks(token)):015x}",
+            keep_last=config.keep_last,
+            keep_best=config.keep_best,
+            store_history=self._store_history,
+            step_file=job.run_dir.saved_step,
+        )
+
+    def before_step(self, run: Run) -> None:
+        """Raises CheckpointError if a write in the background has failed."""
+        self._writer.check()
+
+    def after_step(self, run: Run, result: StepResult) -> None:
+        """Requests a checkpoint at the end of an interval. The loop passes rank 0's request on to the other ranks."""
+        if self._interval.is_due(run, result):
+            if run.config.checkpoint.interval_minutes:
+                run.needs_backup = True
+            else:
+                run.save()
+        elif not run.config.checkpoint.has_interval and run.strategy.rank == 0:
+            interval_s = max(run.config.checkpoint.first_timed_save_s, self._writer.write_s / MAX_WRITING_RATIO)
+            run.needs_backup = time.monotonic() - self._saved_at >= interval_s
+
+    def save(self, run: Run) -> None:
+        """Writes a checkpoint. Blocks if it's the last one, or if there's no RAM for a background copy of the state."""
+        self._saved_at = time.monotonic()
+        run.show(Phase.SAVING)
+        run.heartbeat(f"is saving step {run.step}")
+        self._wait(run)
+        ranges = run.strategy.collect_ranges()
+        if run.scaler and run.strategy.rank == 0:
+            ranges |= {name: TensorRange(tensor, 0, ()) for name, tensor in run.scaler.state().items()}
+        metric = run.job.attempts[-1].score_name if run.job.attempts else run.config.checkpoint.metric
+        loss = run.metrics.get("eval/loss")
+        meta = CheckpointMeta(
+            run.step,
+            loss,
+            score=_compute_score(run) if _can_be_best(run) else None,
+            metric=metric,
+            attempts=run.job.attempts,
+            window_start=self._data.find_window_start(run),
+            epoch=self._data.count_epochs(run),
+            metric_value=run.metrics.get(run.config.checkpoint.metric),
+            optimizer_bytes=int(run.strategy.sum_numbers([_count_optimizer_bytes(ranges)])),
+        )
+        in_background = run.config.checkpoint.asynchronous and not run.is_over and self._can_copy(run, ranges.values())
+        self._writer.save(ranges, meta, copy=in_background)
+        if not in_background:
+            self._wait(run)
+
+    def _can_copy(self, run: Run, ranges: Iterable[TensorRange]) -> bool:
+        num_bytes = sum(tensor_range.values.nbytes for tensor_range in ranges if tensor_range.needs_copy)
+        fits = fits_in_host_memory(num_bytes, world_size=run.strategy.world_size)
+        if not fits and run.strategy.rank == 0 and not self._has_logged_waiting:
+            logger.info("training pauses for checkpoints: there's too little RAM to write them in the background")
+            self._has_logged_waiting = True
+        return fits
+
+    def _wait(self, run: Run) -> None:
+        """Waits until all ranks have written their shards. Progress on any rank counts as a heartbeat for all of
+        them, so a slow upload isn't mistaken for a hang."""
+        previous_bytes = 0
+        while True:
+            is_writing = not self._writer.wait(_POLL_S)
+            num_writing, written_bytes = run.strategy.sum_numbers([is_writing, self._writer.written_bytes]).tolist()
+            if not num_writing:
+                return
+            if written_bytes > previous_bytes:
+                run.heartbeat(f"is saving step {run.step}")
+            previous_bytes = written_bytes
+
+    def close(self, run: Run) -> None:
+        """Waits for any pending checkpoint, even if the run failed."""
+        with contextlib.suppress(CheckpointError):
+            self._writer.wait()
+
+
+def _count_optimizer_bytes(ranges: Mapping[str, TensorRange]) -> int:
+    names = [name for name in ranges if name.startswith("optimizer/") and not name.endswith(f"/{EMA}")]
+    return sum(ranges[name].values.nbytes for name in names)
+
+
+def _compute_score(run: Run) -> float | None:
+    """Returns `CheckpointMeta.score`. Sweeps rank a `train/` metric by its last report, so later steps score better."""
+    score = run.config.checkpoint.compute_score(run.metrics)
+    if score is not None and run.job.is_trial and is_batch_metric(run.config.checkpoint.metric):
+        return -run.step
+    return score
+
+
+def _can_be_best(run: Run) -> bool:
+    """Returns whether this step's checkpoint may become the best one.
+
+    Checkpoints caused by the clock or an interruption may not, or the result would depend on the machine's speed.
+    `EarlyStopping` requests a checkpoint after every improvement.
+    """
+    if run.job.is_trial and run.stopped:  # a trial isn't resumed after its time limit
+        return True
+    return run.save_requested or (run.is_over and run.stopped not in (REQUESTED, TIME_LIMIT))

@@ -1,0 +1,224 @@
+"""The worker function: it loads the model and trains it on one rank.
+
+It doesn't import Ray, and it doesn't know whether Ray Train (launch/ray_train.py) or a plain call
+(launch/in_process.py) started it.
+"""
+
+import itertools
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import replace
+from functools import partial
+from typing import TYPE_CHECKING
+
+import torch
+
+from raylm.cluster.placement import locate_own_gpu
+from raylm.config.train import TrainConfig
+from raylm.data.batching.batch import PackedBatch
+from raylm.errors import LateDataError, UnscoredError
+from raylm.models.attention.switch import get_attention
+from raylm.models.gradient_checkpointing import resolve_checkpointing
+from raylm.models.nf4 import count_original_elements
+from raylm.models.sizes import list_head_dims
+from raylm.models.structure import find_tied_names
+from raylm.objectives.build import make_module
+from raylm.objectives.load import choose_training_precision, load_checked
+from raylm.objectives.module import LossModule
+from raylm.objectives.roles import make_policy_use
+from raylm.optim.build import build_optimizer
+from raylm.optim.grad_scaler import LossScaler
+from raylm.optim.registry import get_optimizer_spec
+from raylm.runs.environment import write_host
+from raylm.runs.metrics import EventsWriter, Phase
+from raylm.storage.files import write_atomically
+from raylm.trainer.callbacks.base import Callback, Run
+from raylm.trainer.callbacks.checkpoints import Checkpoints
+from raylm.trainer.callbacks.data_end import DataEnd
+from raylm.trainer.callbacks.ema import MovingAverage
+from raylm.trainer.callbacks.evaluation import Evaluation, evaluate
+from raylm.trainer.callbacks.heartbeat import Heartbeat
+from raylm.trainer.callbacks.load import load_callback
+from raylm.trainer.callbacks.metrics import Metrics
+from raylm.trainer.callbacks.prefix_sharing import PrefixSharingLog
+from raylm.trainer.callbacks.profiler import Profiler
+from raylm.trainer.callbacks.reports import Reports
+from raylm.trainer.callbacks.row_log import RowLog
+from raylm.trainer.callbacks.stopping import EarlyStopping, StopRequests
+from raylm.trainer.data import WorkerData, receive_steps
+from raylm.trainer.host_memory import choose_experts_folder
+from raylm.trainer.job import THIS_PROCESS, Launcher, Report, WorkerJob, WorkerResult
+from raylm.trainer.loop import train_loop
+from raylm.trainer.model_files import fetch_models
+from raylm.trainer.overview import log_overview
+from raylm.trainer.strategies.base import Strategy
+from raylm.trainer.strategies.build import build_strategy
+from raylm.utils.device import avoid_fragmentation
+from raylm.utils.display import details
+from raylm.utils.dtypes import has_native_bf16
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedModel
+
+
+def train_worker(
+    job: WorkerJob,
+    data: WorkerData,
+    device: torch.device,
+    *,
+    rank: int,
+    world_size: int,
+    launcher: Launcher = THIS_PROCESS,
+    is_node_preempted: Callable[[], bool] = lambda: False,
+    host_share: float = 1.0,
+    report: Report = lambda metrics, checkpoint: None,
+    store_history: Callable[[], None] = lambda: None,
+) -> WorkerResult:
+    """Trains on this rank, and ends with a complete checkpoint.
+
+    Args:
+        is_node_preempted: Returns whether a node of this run will be preempted soon. Called on rank 0.
+        host_share: The fraction of the node's host memory that this worker may use.
+        report: Tells the launcher about new metrics and checkpoints.
+        store_history: Returns once this node's metrics and other small files are in the run's storage.
+    """
+    config = job.config
+    events = EventsWriter(job.run_dir.path) if rank == 0 else None
+    write_host(job.run_dir.path)
+    if device.type == "cuda":
+        avoid_fragmentation()
+    if events:
+        events.write(Phase.LOADING_MODEL)
+        job.run_dir.stopped.unlink(missing_ok=True)  # left by lost workers, or by an earlier attempt on this node
+    precision = choose_training_precision(config, on_gpu=device.type == "cuda", has_bf16=has_native_bf16(device))
+    start_step = job.read_start_step()
+    log_overview(job, device, precision, launcher, rank=rank, world_size=world_size)
+    fetch_models(config, device, world_size)
+    config = resolve_checkpointing(config, device)
+    job = replace(job, config=config)
+
+    def place_model(model: "PreTrainedModel") -> Strategy:
+        module = make_module(model, config, device, precision)
+        if events:
+            _report_model(module, config, events)
+        head_dims = list_head_dims(module.model.config)
+        tied_names = find_tied_names(module.model)
+        build = partial(build_optimizer, config=config.optimizer, head_dims=head_dims, tied_names=tied_names)
+        strategy = build_strategy(config, module, build, device, precision=precision)
+        if events:
+            events.write(Phase.CHECKING_MODEL)  # what `load_checked` does next
+        return strategy
+
+    experts_folder = choose_experts_folder(job, host_share, rank=rank, world_size=world_size)
+    use = replace(make_policy_use(config), experts_folder=experts_folder)
+    strategy = load_checked(use, device, precision, place_model)
+    strategy.module.packs_sequences = strategy.is_true_on_all_ranks(strategy.module.packs_sequences)
+    strategy.module.shares_prefixes = strategy.is_true_on_all_ranks(strategy.module.shares_prefixes)
+    group_size = config.training.sequence_parallel_size
+    if group_size > 1:
+        strategy.sequence_group, _ = torch.distributed.new_subgroups(group_size=group_size)
+    scaler = LossScaler() if precision == "fp16" else None
+    run = Run(job, strategy, precision, scaler, start_step)
+    run.events_file = events
+    steps: Iterable[Sequence[PackedBatch]] = itertools.repeat(())  # the Rollouts callback provides the micro-batches
+    if not config.objective.is_online:
+        steps = receive_steps(run, data.read_training(run))
+    reports = Reports(report)
+    callbacks = [*build_callbacks(run, data, is_node_preempted, store_history), reports]
+    try:
+        train_loop(run, steps, callbacks)
+    except (UnscoredError, LateDataError):
+        # The first error ends all workers, so no rank may raise it before the checkpoint of all ranks is complete.
+        strategy.sum_numbers([0]).tolist()
+        raise
+    # `Callback.close` can't send the last report: it also runs after an error, when a rank may be missing.
+    reports.send(run)
+    if events and run.stopped:
+        write_atomically(job.run_dir.stopped, run.stopped)
+    return WorkerResult(run.step, run.stopped)
+
+
+def build_callbacks(
+    run: Run, data: WorkerData, is_node_preempted: Callable[[], bool], store_history: Callable[[], None]
+) -> Iterator[Callback]:
+    """Yields all callbacks of a run in the order in which they are called. Imports only those that the run uses."""
+    config = run.config
+    training = run.config.training
+    module = run.strategy.module
+    measures: list[Callable[[Run], dict[str, float]]] = []
+    if data.evaluation:
+        measures.append(lambda run: evaluate(run, data.read_evaluation(run), config.data.eval_names))
+    if data.order.has_open_end:
+        yield DataEnd(data.open_steps(run))
+    if training.profile_steps:  # early, so that a trace includes rollouts and the reference model
+        yield Profiler()
+    if config.rollout:  # early, so that a step whose rewards fail has changed nothing
+        from raylm.trainer.callbacks.rollouts import RolloutEvaluation, Rollouts
+
+        worker_gpus = run.strategy.gather(locate_own_gpu()) if run.job.resources.engine_gpu_share < 1 else []
+        start_collector = partial(data.start_collector, run, worker_gpus) if run.strategy.rank == 0 else None
+        rollouts: RolloutEvaluation
+        if config.objective.is_online:
+            rollouts = Rollouts(config.rollout, start_collector)
+        else:
+            rollouts = RolloutEvaluation(start_collector)
+        yield rollouts
+        if config.data.has_evaluation:
+            measures.append(rollouts.evaluate)
+    lisa = None
+    if training.method == "lisa":
+        from raylm.trainer.callbacks.lisa import Lisa
+
+        lisa = Lisa(config.lisa, module.model, module.named_trainable_parameters(), seed=config.run.seed)
+        yield lisa
+    if training.check_gradients is True or (training.check_gradients == "auto" and run.strategy.device.type != "cpu"):
+        from raylm.trainer.callbacks.gradient_check import GradientCheck
+
+        yield GradientCheck(lisa)
+    if config.objective.spec.needs_reference:
+        from raylm.trainer.callbacks.reference import Reference
+
+        yield Reference(partial(data.read_unknown, run), run.job.reference_caches)
+    if config.objective.teacher:
+        from raylm.trainer.callbacks.teacher import Teacher
+
+        yield Teacher()
+    if config.objective.compares_online:
+        from raylm.trainer.callbacks.online_reference import OnlineReference
+
+        yield OnlineReference()
+    yield Checkpoints(data, store_history)  # from here on, the weights are the checkpoint's
+    yield RowLog()
+    yield Heartbeat()
+    yield StopRequests(is_node_preempted)
+    if get_optimizer_spec(config.optimizer.name).estimates_curvature:
+        from raylm.trainer.callbacks.hessian import HessianEstimate
+
+        yield HessianEstimate()
+    if config.objective.name == "kto":
+        from raylm.trainer.callbacks.kto import KtoBaseline
+
+        yield KtoBaseline()
+    if training.ema_decay:
+        yield MovingAverage(training.ema_decay)
+    yield Metrics()
+    if run.strategy.rank == 0:
+        yield PrefixSharingLog(data.first_window, data.order)
+    if measures:
+        yield Evaluation(*measures)
+    if config.evaluation:
+        from raylm.trainer.callbacks.tasks import TaskScores
+
+        yield TaskScores()
+    yield from map(load_callback, training.callbacks)
+    yield EarlyStopping()  # after all metrics of the step
+
+
+def _report_model(module: LossModule, config: TrainConfig, events: EventsWriter) -> None:
+    total = sum(count_original_elements(module).values())
+    trained = module.num_trainable
+    events.write(Phase.PLACING_MODEL, parameters=total, trainable_parameters=trained)
+    if config.training.method == "lisa":
+        details.info("LISA trains %s of %s parameters, a few layers at a time", f"{trained:,}", f"{total:,}")
+    else:
+        details.info("%s of %s parameters are trained (%.3g%%)", f"{trained:,}", f"{total:,}", 100 * trained / total)
+    details.info("attention implementation: %s", get_attention(module.model).removeprefix("raylm_"))

@@ -1,1 +1,0 @@
-"""The code that runs in a training worker."""

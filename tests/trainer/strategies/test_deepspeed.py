@@ -1,0 +1,74 @@
+"""ZeRO takes stock DeepSpeed's steps, and the constant batch sizes that it gets don't affect the gradient."""
+
+from pathlib import Path
+
+import pytest
+import torch
+
+from benchmarks.zero_vs_stock import LMFLOW, ZeroCase, run_case, save_model
+from raylm.config.train import TrainConfig
+from raylm.training.callbacks import Callback, Run, StepResult
+from tests.support.ranks import Ranks, train_rank
+from tests.trainer.support import Rows, make_config, run_in_process
+
+SGD = ("optimizer.name=sgd", "optimizer.max_grad_norm=1000", "schedule.name=constant")
+"""Adam and clipping would both hide a wrong scale."""
+
+
+class CountRounds(Callback):
+    def after_step(self, run: Run, result: StepResult) -> None:
+        run.log({"my/rounds": len(run.micro_batches)})
+
+
+@pytest.mark.parametrize("offload", ["false", "true"])
+@pytest.mark.parametrize("stage", [1, 2, 3])
+def test_the_gradient_keeps_its_scale_when_the_number_of_rounds_varies(
+    stage: int, offload: str, pool: Ranks, tiny_model_dir: Path, tmp_path: Path
+) -> None:
+    common = (*SGD, "training.num_epochs=2.5")
+    expected = run_in_process(make_config(tiny_model_dir, tmp_path / "one", *common), Rows())
+    settings = ["training.strategy=deepspeed", f"deepspeed.stage={stage}", f"deepspeed.offload_optimizer={offload}"]
+    settings += ["cluster.num_workers=2", f"training.callbacks=['{__name__}:CountRounds']"]
+    lines = pool.run(2, train_rank, make_config(tiny_model_dir, tmp_path / "two", *common, *settings), Rows())[0]
+    assert [line["my/rounds"] for line in lines if "my/rounds" in line][:4] == [3, 2, 3, 1]
+    for name in ("train/loss", "train/grad_norm"):
+        found, wanted = ([line[name] for line in run if name in line] for run in (lines, expected))
+        assert found == pytest.approx(wanted, rel=1e-4)
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(("precision", "tolerance"), [("fp32", 2e-6), ("bf16", 2e-3)])
+def test_losses_match_stock_deepspeed(precision: str, tolerance: float, tmp_path: Path) -> None:
+    model = save_model(tmp_path, num_layers=2)
+    stock = run_case(ZeroCase("stock", model, precision))
+    ours = run_case(ZeroCase("deepspeed", model, precision))
+    assert ours.losses == pytest.approx(stock.losses, abs=tolerance)
+    assert stock.losses[0] - stock.losses[-1] > 10 * tolerance, "a missing update would show"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("tuning", "quantity", "max_ratio"), [({}, "sent_bytes", 1.05), (LMFLOW, "peak_bytes", 1.1)])
+def test_an_8b_model_sends_and_holds_about_what_stock_deepspeed_does(
+    tuning: dict[str, float], quantity: str, max_ratio: float, tmp_path: Path
+) -> None:
+    model = save_model(tmp_path, num_layers=32)
+    stock = run_case(ZeroCase("stock", model, world_size=8, num_micro_batches=1, tuning=tuning))
+    ours = run_case(ZeroCase("deepspeed", model, world_size=8, num_micro_batches=1, tuning=tuning))
+    assert getattr(ours, quantity) / getattr(stock, quantity) <= max_ratio
+
+
+def _read_allocator_settings(rank: int, world_size: int, config: TrainConfig, users: str) -> str:
+    torch._C._accelerator_setAllocatorSettings(users)
+    train_rank(rank, world_size, config, Rows())
+    return torch._C._accelerator_getAllocatorSettings()
+
+
+@pytest.mark.parametrize(
+    ("users", "added"), [("max_split_size_mb:64", "pinned_max_cached_size_mb:8,"), ("pinned_max_cached_size_mb:99", "")]
+)
+def test_offloading_avoids_pinned_rounding_and_keeps_the_users_settings(
+    users: str, added: str, pool: Ranks, tiny_model_dir: Path, tmp_path: Path
+) -> None:
+    settings = ["strategy=deepspeed", "num_workers=1", "offload_param=true", "max_steps=1", "check_gradients=false"]
+    config = make_config(tiny_model_dir, tmp_path, *settings)
+    assert pool.run(1, _read_allocator_settings, config, users) == [added + users]
