@@ -260,7 +260,7 @@ def open_run(piece: CachedPiece, num_copies: int, settings: Mapping[str, int]) -
         prepared = prepare_data(resolved, run.dir.start, folder)
         job = attempt.begin_attempt(run, prepared, choose_cpu_layout(run.config, prepared.table), Resources())
         order = prepared.order
-        fetch = stack.enter_context(run_feeder(job, prepared)) if prepared.needs_feeder else None
+        fetch = stack.enter_context(run_feeder(job, prepared, lambda event: None)) if prepared.needs_feeder else None
         first_window = ray.put((prepared.table, order))
         if fetch:
             fetch(1)  # in a real run, the feeder starts while the workers load the model

@@ -29,7 +29,8 @@ sys.path.insert(0, str(Path(__file__).parents[1]))
 from benchmarks import measure
 from benchmarks.defaults import BANKING
 from benchmarks.watching import Usage, Watched, watch
-from raylm.runs.metrics import Phase, read_events, read_jsonl
+from raylm.runs.events import Phase, read_events
+from raylm.runs.metrics import read_jsonl
 from raylm.runs.run_dir import RunDir
 from raylm.serving.proxy import find_free_ports
 

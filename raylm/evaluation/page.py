@@ -25,7 +25,7 @@ from raylm.models.resolved import ResolvedModel
 from raylm.reports.pages.render import render, write_report
 from raylm.reports.run_evaluation import RunEvaluation, ShownAnswers, ShownVerdict
 from raylm.reports.run_report import update_run_report
-from raylm.runs.metrics import read_start_time
+from raylm.runs.events import read_start_time
 from raylm.storage.files import write_atomically
 from raylm.storage.remote_path import parse_path
 

@@ -57,8 +57,9 @@ from raylm.runs.checkpoints.layout import (
 )
 from raylm.runs.checkpoints.reader import SavedState
 from raylm.runs.checkpoints.state import State, check_weight_shapes
+from raylm.runs.events import ExportProgress, Send, append_event, read_start_time
 from raylm.runs.fingerprint import fingerprint_export_inputs
-from raylm.runs.metrics import EXPORT_PERCENT, EventsWriter, read_metrics, read_start_time
+from raylm.runs.metrics import read_metrics
 from raylm.runs.progress import watch_export
 from raylm.runs.resolve import find_exported_step
 from raylm.runs.run_dir import CONFIG_FILE, RunDir, check_run_format, dump_stored_settings
@@ -157,8 +158,9 @@ def export_run(
     if dtype is not None:
         export = load_config(ExportConfig, {**dict(config.export), "dtype": dtype})
         config = config.model_copy(update={"export": export})
-    with watch_export(run.path), log_to_events(run.path, rank=0, is_driver=True):
-        result = export_checkpoint(config, run, checkpoint, output)
+    send = partial(append_event, run.path)
+    with watch_export(run.path), log_to_events(send, rank=0, is_driver=True):
+        result = export_checkpoint(config, run, checkpoint, output, send=send)
     if not output:
         try:
             update_run_report(run.uri or str(run.path))
@@ -221,7 +223,12 @@ def _warn_about_unsaved_best(config: TrainConfig, run: RunDir, best: CheckpointM
 
 
 def export_checkpoint(
-    config: TrainConfig, run: RunDir, checkpoint: AnyPath, output: Path | None = None
+    config: TrainConfig,
+    run: RunDir,
+    checkpoint: AnyPath,
+    output: Path | None = None,
+    *,
+    send: Send = lambda event: None,
 ) -> ExportResult:
     """Writes the model of a checkpoint, and its adapter if the method has one.
 
@@ -230,6 +237,7 @@ def export_checkpoint(
 
     Args:
         output: Gets only the model, and the run's own export and adapter stay as they are.
+        send: Gets the progress.
     """
     work_dir = output.parent if output else run.path
     work_dir.mkdir(parents=True, exist_ok=True)
@@ -256,10 +264,10 @@ def export_checkpoint(
     with work_folder(work_dir / "weights") as folder:
         state.fetch(WEIGHT_KINDS, folder)
         if not config.method.merges:
-            return _export_model(config, run, model, meta, state, output)
+            return _export_model(config, run, model, meta, state, output, _Progress(send))
         for name, parameter in trainable:
             parameter.data = read_trained_weight(state, name, config).to(torch.float32, copy=True)
-    return _export_model(config, run, model, meta, {}, output)
+    return _export_model(config, run, model, meta, {}, output, _Progress(send))
 
 
 def _check_disk_space(
@@ -292,10 +300,10 @@ def _check_unchanged(config: TrainConfig, model: nn.Module, checkpoint: AnyPath,
 
 
 class _Progress:
-    """Writes an export's progress to events.jsonl, where the driver reads it from any node (runs/progress.py)."""
+    """Sends an export's progress whenever it has grown by 2%."""
 
-    def __init__(self, run: RunDir) -> None:
-        self._events = EventsWriter(run.path)
+    def __init__(self, send: Send) -> None:
+        self._send = send
         self._num_rounds = 0.0
         self._percent = 0
 
@@ -305,11 +313,17 @@ class _Progress:
         percent = min(100, 2 * round(50 * self._num_rounds / _NUM_ROUNDS))
         if percent > self._percent:
             self._percent = percent
-            self._events.write_message(**{EXPORT_PERCENT: percent})
+            self._send(ExportProgress(percent))
 
 
 def _export_model(
-    config: TrainConfig, run: RunDir, model: nn.Module, meta: CheckpointMeta, state: State, output: Path | None
+    config: TrainConfig,
+    run: RunDir,
+    model: nn.Module,
+    meta: CheckpointMeta,
+    state: State,
+    output: Path | None,
+    progress: _Progress,
 ) -> ExportResult:
     """Exports the model with the weights in `state`, along with its adapter if the method trains one."""
     target = output or run.export
@@ -327,7 +341,7 @@ def _export_model(
     record = replace(record, run=run.path.name, started=read_start_time(run.path), step=meta.step, last_step=last_step)
     trained = TrainedModel(
         unwrap_model(model),
-        weights=partial(_iterate_trained_weights, config, model, state, _Progress(run)),
+        weights=partial(_iterate_trained_weights, config, model, state, progress),
         base={} if base is None else sample_tensors(base.state_dict().items()),
         record=record.add_template(tokenizer),
         trust_remote_code=config.model.trust_remote_code,

@@ -18,8 +18,9 @@ from raylm.models.files.folder import derive_model_name
 from raylm.reports.curves import read_series
 from raylm.reports.overview import LAST_PHASES, RunState, cut_at_export, find_last_step, find_state, select_latest
 from raylm.runs.attempts import read_attempts
-from raylm.runs.metrics import EVENTS_FILE, METRICS_FILE, read_events, read_start_time
-from raylm.runs.run_dir import CONFIG_FILE, FAILURE_FILE
+from raylm.runs.events import EVENTS_FILE, read_events, read_start_time
+from raylm.runs.metrics import METRICS_FILE
+from raylm.runs.run_dir import ALIVE_FILE, CONFIG_FILE, FAILURE_FILE
 from raylm.runs.storage import open_existing_run
 from raylm.storage.remote_path import AnyPath, to_location
 from raylm.storage.urls import hide_secrets
@@ -232,7 +233,7 @@ def summarize_run(run: AnyPath, folder: AnyPath) -> RunSummary:
     Raises:
         RunDirError: The run's config.yaml is unreadable or wasn't written by this version of raylm.
     """
-    with open_existing_run(to_location(run), [METRICS_FILE, EVENTS_FILE, FAILURE_FILE]) as local:
+    with open_existing_run(to_location(run), [METRICS_FILE, EVENTS_FILE, FAILURE_FILE, ALIVE_FILE]) as local:
         series = read_series(local.path)
         events = read_events(local.path)
         state = find_state(local.path, events)

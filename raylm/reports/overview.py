@@ -11,10 +11,10 @@ from raylm.models.files.export_record import read_record
 from raylm.reports.curves import Series
 from raylm.reports.outcome import count_averaged_steps
 from raylm.reports.run_evaluation import RunEvaluation, read_run_evaluation
-from raylm.runs.metrics import Phase, describe_phase, read_events
+from raylm.runs.events import Phase, describe_phase, read_events
 from raylm.runs.resolve import find_exported_step
 from raylm.runs.run_dir import MARKER, RunDir
-from raylm.runs.storage import is_working_copy
+from raylm.runs.storage import is_alive, is_working_copy
 from raylm.storage.locks import is_locked
 from raylm.storage.remote_path import AnyPath
 from raylm.utils.formatting import format_duration
@@ -81,20 +81,17 @@ def find_state(run_dir: Path, events: Sequence[Mapping[str, Any]]) -> RunState:
     if last["phase"] in LAST_PHASES:
         reason = next((event["reason"] for event in reversed(events) if "reason" in event), "")
         return RunState("done", phase) if last["phase"] == Phase.DONE else RunState("stopped", phase, reason)
-    if is_locked(run_dir / MARKER):
+    if is_locked(run_dir / MARKER) or is_alive(run_dir):
         return RunState("running", phase)
     failure = RunDir(run_dir).failure
     if failure.is_file():
         return RunState("failed", phase, failure.read_text())
-    # Object storage has no lock that tells whether the run is still going on another machine.
+    # In object storage, a silent run may only have lost its connection.
     return RunState("unfinished" if is_working_copy(run_dir) else "interrupted", phase)
 
 
 def cut_at_export(series: Mapping[str, Series], run: AnyPath, state: RunState) -> dict[str, Series]:
-    """Returns the metrics up to the exported step, or all of them while the run trains or has no current export.
-
-    A run in a bucket never has the state "running", so after a resume, it's cut there until its next checkpoint.
-    """
+    """Returns the metrics up to the exported step, or all of them while the run trains or has no current export."""
     exported_step = None if state.name == "running" else find_exported_step(run)
     return {
         name: Series(metric.steps[is_kept], metric.values[is_kept])

@@ -29,7 +29,8 @@ from raylm.reports.run_evaluation import RunEvaluation, ShownAnswers, read_run_e
 from raylm.runs.attempts import read_attempts
 from raylm.runs.checkpoints.layout import list_checkpoints, read_meta, select_best_checkpoint
 from raylm.runs.environment import read_hosts
-from raylm.runs.metrics import Phase, read_events, read_metrics
+from raylm.runs.events import Phase, read_events
+from raylm.runs.metrics import read_metrics
 from raylm.runs.row_log import find_outlier_rows, format_row_names, read_trained_rows
 from raylm.runs.run_dir import (
     CONFIG_FILE,

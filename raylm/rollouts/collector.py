@@ -14,7 +14,6 @@ import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -32,6 +31,7 @@ from raylm.rollouts.engine import EnginePool, PolicyWeights, Prompt, Rollout, Ro
 from raylm.rollouts.groups import RolloutGroup, TrainerState
 from raylm.rollouts.rewards import CombinedRewards, CombinedScore
 from raylm.rollouts.scores import Score, UnscoredLimit, describe_reward_sources, describe_rewards
+from raylm.runs.events import Send
 
 if TYPE_CHECKING:
     from ray.actor import ActorHandle
@@ -99,7 +99,7 @@ class RolloutCollector:
     def __init__(
         self,
         config: TrainConfig,
-        run_dir: Path,
+        send: Send,
         steps: StepReader,
         engines: "Sequence[ActorHandle]",
         evaluation: TokenTable | None = None,
@@ -107,7 +107,7 @@ class RolloutCollector:
         """Starts the processes of the reward sources.
 
         Args:
-            run_dir: Where the reward sources log their messages.
+            send: Gets the reward sources' warnings.
             steps: The prompts of each step.
             engines: Actors of RolloutEngine.
             evaluation: Prompts of `data.eval`.
@@ -123,7 +123,7 @@ class RolloutCollector:
         markers = find_reasoning_markers(
             config.data.template, tokenizer, config.model.path, config.data.template_options
         )
-        self._rewards = CombinedRewards(config.rollout.inherit_nodes(config.cluster), markers, run_dir=run_dir)
+        self._rewards = CombinedRewards(config.rollout.inherit_nodes(config.cluster), markers, send=send)
         max_ratio = config.rollout.max_unscored_ratio
         self._limit = UnscoredLimit(max_ratio, needs_rewards=config.objective.needs_rewards)
         self._evaluation_limit = UnscoredLimit(max_ratio, needs_rewards=config.objective.needs_rewards)

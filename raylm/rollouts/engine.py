@@ -39,6 +39,7 @@ from raylm.rollouts.adapter_sync import AdapterVersions, ServableAdapter, find_s
 from raylm.rollouts.agents.protocol import SEED_BITS, AgentOutcome, Seeds
 from raylm.rollouts.agents.runner import AgentRunner
 from raylm.rollouts.agents.server import AgentServer, ConversationRecorder, RolloutSequence, start_agent_server
+from raylm.runs.events import Send
 from raylm.runs.worker_log import log_actor_to_events
 from raylm.utils.cores import count_cores
 from raylm.utils.seeds import derive_seed
@@ -126,13 +127,13 @@ class RolloutRequest(NamedTuple):
 
 
 def start_engines(
-    config: TrainConfig, *, use_gpu: bool, gpu_fraction: float, run_dir: Path, worker_gpus: Sequence[GpuAddress] = ()
+    config: TrainConfig, *, use_gpu: bool, gpu_fraction: float, send: Send, worker_gpus: Sequence[GpuAddress] = ()
 ) -> "list[ActorHandle]":
     """Starts the run's engines as Ray actors that exit with this process.
 
     Args:
         gpu_fraction: Fraction of a GPU for each engine; below 1 if it is colocated with a worker.
-        run_dir: Gets their warnings.
+        send: Gets their warnings.
         worker_gpus: The GPUs that they share with workers. Each engine is pinned to one and reserves nothing, because
             Ray could assign a fraction of any GPU, such as another engine's or another run's.
     """
@@ -160,7 +161,7 @@ def start_engines(
     if config.rollout.num_engines != "auto":
         actors = actors[: config.rollout.num_engines]
     actors = actors or [actor] * config.rollout.min_engines
-    return [each.remote(config, gpu_fraction=fraction, run_dir=run_dir) for each in actors]
+    return [each.remote(config, gpu_fraction=fraction, send=send) for each in actors]
 
 
 class EnginePool:
@@ -229,13 +230,13 @@ class RolloutEngine:
 
     Args:
         gpu_fraction: The engine's share of a GPU. Below 1 if it's colocated with a worker, and None on CPUs.
-        run_dir: The run directory where warnings are logged.
+        send: Gets its warnings.
     """
 
-    def __init__(self, config: TrainConfig, *, gpu_fraction: float | None, run_dir: Path) -> None:
+    def __init__(self, config: TrainConfig, *, gpu_fraction: float | None, send: Send) -> None:
         from raylm.objectives.load import locate_tokenizer
 
-        log_actor_to_events(run_dir, "engine")
+        log_actor_to_events(send, "engine")
         assert config.rollout is not None
         self._config = config
         self._rollout_config = config.rollout

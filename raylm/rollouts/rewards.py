@@ -22,7 +22,6 @@ from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import redirect_stderr, redirect_stdout
 from dataclasses import dataclass, replace
 from functools import cached_property
-from pathlib import Path
 from queue import SimpleQueue
 from typing import IO, TYPE_CHECKING, Any
 
@@ -32,6 +31,7 @@ from raylm.errors import RaylmError, first_line
 from raylm.rollouts.agents.protocol import AgentOutcome
 from raylm.rollouts.groups import RolloutGroup, TrainerState, remove_reasoning, to_turns
 from raylm.rollouts.scores import Score, Status, add_scores, read_score
+from raylm.runs.events import Send
 from raylm.runs.worker_log import log_actor_to_events
 from raylm.user_code.imports import describe_error, load_function
 
@@ -107,10 +107,10 @@ class _ScorerActor:
 
     _scorer: "FunctionScorer | ModelScorer"
 
-    def load(self, source: RewardConfig, markers: Sequence[ReasoningMarkers], run_dir: Path | None) -> str:
+    def load(self, source: RewardConfig, markers: Sequence[ReasoningMarkers], send: Send | None) -> str:
         """Returns why the source cannot be loaded, or an empty text."""
-        if run_dir:
-            log_actor_to_events(run_dir, source.path)
+        if send:
+            log_actor_to_events(send, source.path)
         try:
             if source.is_function:
                 self._scorer = FunctionScorer(source.path, markers)
@@ -166,12 +166,12 @@ class ScorerPool:
     """A reward source's process pool. If loading fails, the next `score` call retries."""
 
     def __init__(
-        self, source: RewardConfig, timeout_s: float, markers: Sequence[ReasoningMarkers], run_dir: Path | None
+        self, source: RewardConfig, timeout_s: float, markers: Sequence[ReasoningMarkers], send: Send | None
     ) -> None:
         self._source = source
         self._timeout_s = timeout_s
         self._markers = markers
-        self._run_dir = run_dir
+        self._send = send
         self._processes: list[_Process] = []
         self._free = SimpleQueue[_Process]()
         self._lock = threading.Lock()
@@ -213,7 +213,7 @@ class ScorerPool:
 
         options = {"num_cpus": 0, "num_gpus": self._source.reserved_gpus, **self._source.placement.to_options()}
         actor = ray.remote(scheduling_strategy="DEFAULT", **options)(_ScorerActor).remote()  # not on a trial's bundle
-        self._loaded = actor.load.remote(self._source, self._markers, self._run_dir)
+        self._loaded = actor.load.remote(self._source, self._markers, self._send)
         process = _Process(actor, self._loaded)
         self._processes.append(process)
         self._free.put(process)
@@ -263,16 +263,16 @@ class CombinedRewards:
     """The weighted sum of all reward sources."""
 
     def __init__(
-        self, config: RolloutConfig, markers: Sequence[ReasoningMarkers] = (), *, run_dir: Path | None = None
+        self, config: RolloutConfig, markers: Sequence[ReasoningMarkers] = (), *, send: Send | None = None
     ) -> None:
         """Creates a scorer pool for each reward source.
 
         Args:
             markers: The policy's thinking markers (see data/formats/reasoning.py).
-            run_dir: The run directory where warnings are logged.
+            send: Gets the sources' warnings.
         """
         self._config = config
-        self._scorers = [ScorerPool(source, config.reward_timeout_s, markers, run_dir) for source in config.rewards]
+        self._scorers = [ScorerPool(source, config.reward_timeout_s, markers, send) for source in config.rewards]
         self._agent_setting = "rollout.agent" if config.agent else "rollout.environment"
 
     def score(

@@ -19,7 +19,7 @@ from raylm.config.train import TrainConfig
 from raylm.errors import RunDirError
 from raylm.models.resolved import Ancestor
 from raylm.runs.changes import MAY_CHANGE, SAME_STEPS, list_changes, matches, normalize_settings
-from raylm.runs.metrics import read_jsonl
+from raylm.runs.metrics import append_line, read_jsonl
 from raylm.storage.remote_path import AnyPath
 from raylm.version import __version__
 
@@ -130,12 +130,8 @@ def read_attempts(run_dir: AnyPath) -> list[Attempt]:
 
 
 def append_attempt(run_dir: Path, attempt: Attempt) -> None:
-    """Appends a line to attempts.jsonl. A full disk may have left an incomplete one, which readers skip."""
-    path = run_dir / ATTEMPTS_FILE
-    is_complete = not path.is_file() or path.read_bytes().endswith(b"\n")
-    with path.open("a", encoding="utf-8") as file:
-        separator = "" if is_complete else "\n"
-        file.write(separator + json.dumps(asdict(attempt)) + "\n")
+    """Appends a line to attempts.jsonl."""
+    append_line(run_dir / ATTEMPTS_FILE, json.dumps(asdict(attempt)))
 
 
 def find_first_comparable_step(attempts: Sequence[Attempt]) -> int:

@@ -1,7 +1,4 @@
-"""Asks a training run to stop, or to pause at a step.
-
-A request is a file in the run directory. Rank 0 checks for them between steps.
-"""
+"""Asks a training run to stop. The request is a file in the run directory, which the supervisor passes on."""
 
 import logging
 import signal
@@ -14,12 +11,10 @@ from pathlib import Path
 from types import FrameType
 
 from raylm.cluster.ray_jobs import DEFAULT_STOP_WAIT_S, STOP_WAIT_VARIABLE, read_stop_wait_s
-from raylm.storage.files import write_atomically
 
 logger = logging.getLogger(__name__)
 
 STOP_FILE = "stop"
-PAUSE_FILE = "pause"
 
 TIME_LIMIT = "training.max_time_s is over"
 REQUESTED = "it was asked to stop"
@@ -32,24 +27,6 @@ class Interruption:
     """Records which signal `on_first_signal` has caught, if any."""
 
     signal: int | None = None
-
-
-def find_stop_reason(run_dir: Path, deadline: float | None) -> str | None:
-    """Returns why a run should stop now, or None. The deadline is a Unix timestamp."""
-    if (run_dir / STOP_FILE).exists():
-        return REQUESTED
-    return TIME_LIMIT if deadline is not None and time.time() >= deadline else None
-
-
-def is_paused(run_dir: Path, step: int) -> bool:
-    """Returns whether a trial must wait at its checkpoint of `step`. A trial that was asked to stop doesn't."""
-    pause_file = run_dir / PAUSE_FILE
-    return pause_file.is_file() and step >= int(pause_file.read_text()) and not (run_dir / STOP_FILE).exists()
-
-
-def pause_at_step(run_dir: Path, step: int) -> None:
-    """Makes a trial wait at its first checkpoint from `step` on."""
-    write_atomically(run_dir / PAUSE_FILE, str(step))
 
 
 @contextmanager

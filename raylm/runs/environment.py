@@ -4,6 +4,7 @@ import functools
 import json
 import platform
 import re
+from collections.abc import Mapping
 from contextlib import suppress
 from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
@@ -16,11 +17,11 @@ FOLDER = "hosts"
 PACKAGES = ("raylm", "torch", "transformers", "ray", "peft", "deepspeed", "pyarrow", "numpy")
 
 
-def write_host(run_dir: Path) -> None:
-    """Writes a description of this machine to `run_dir`/hosts/NAME.json."""
-    target = run_dir / FOLDER / f"{re.sub(r'[^A-Za-z0-9.-]', '_', platform.node())}.json"
+def write_host(run_dir: Path, host: Mapping[str, Any]) -> None:
+    """Writes a result of `describe_host` to `run_dir`/hosts/NAME.json."""
+    target = run_dir / FOLDER / f"{re.sub(r'[^A-Za-z0-9.-]', '_', host['name'])}.json"
     target.parent.mkdir(exist_ok=True)
-    write_atomically(target, json.dumps(describe_host(), indent=1))
+    write_atomically(target, json.dumps(host, indent=1))
 
 
 def read_hosts(run_dir: Path) -> list[dict[str, Any]]:

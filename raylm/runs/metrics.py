@@ -1,24 +1,15 @@
-"""Reads and writes a run's metrics (metrics.jsonl) and phases (events.jsonl), one JSON object per line.
-
-The progress display, trackers, reports and `raylm runs` read these files.
-"""
+"""Reads a run's metrics (metrics.jsonl), which the progress display, trackers, reports and `raylm runs` show."""
 
 import json
 import os
-import time
 from collections.abc import Mapping
 from contextlib import suppress
-from enum import StrEnum
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from pydantic import JsonValue
-
 from raylm.config.objective import OBJECTIVES, PROMPTS
 from raylm.config.train import TrainConfig
-from raylm.storage.files import write_atomically
 from raylm.storage.remote_path import AnyPath
-from raylm.utils.display import ProgressLine
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -26,11 +17,6 @@ if TYPE_CHECKING:
 JsonLine = dict[str, Any]
 
 METRICS_FILE = "metrics.jsonl"
-EVENTS_FILE = "events.jsonl"
-EXPORT_PERCENT = "export_percent"
-"""Key of the lines in events.jsonl that only move an export's progress bar."""
-ACTIVITY = "activity"
-"""Key of the lines that only say how far a phase has come, such as `quantizing 40%` (utils/activity.py)."""
 _OF_OBJECTIVES = {
     f"{part}/{name}": name
     for spec in OBJECTIVES.values()
@@ -107,72 +93,11 @@ def list_run_metrics(config: TrainConfig) -> list[str]:
     return metrics + [f"eval/{name}/loss" for name in dataset_names]
 
 
-class MetricsWriter:
-    """Appends to metrics.jsonl. A resumed run first drops the lines for steps it will repeat."""
-
-    def __init__(self, run_dir: Path, *, start_step: int) -> None:
-        path = run_dir / METRICS_FILE
-        kept = [line for line in read_metrics(run_dir) if start_step and line["step"] <= start_step]
-        write_atomically(path, "".join(json.dumps(line) + "\n" for line in kept))
-        self._file = path.open("a", buffering=1)
-
-    def write(self, step: int, metrics: Mapping[str, float | int]) -> None:
-        """Appends one line with the step, the Unix time and the metrics, such as `train/loss`."""
-        self._file.write(json.dumps({"step": step, "time": time.time(), **metrics}) + "\n")
-
-    def close(self) -> None:
-        """Flushes and closes the file."""
-        self._file.close()
-
-
-class Phase(StrEnum):
-    """What a run is doing. Each attempt begins with STARTING."""
-
-    STARTING = "starting"
-    TOKENIZING = "tokenizing"
-    STARTING_WORKERS = "starting the workers"
-    WAITING_FOR_WORKERS = "waiting for workers"
-    RESTARTING_WORKERS = "restarting the workers"
-    LOADING_MODEL = "loading the model"
-    PLACING_MODEL = "placing the model"
-    CHECKING_MODEL = "checking the model's outputs"
-    LOADING_TEACHER = "loading the teacher"
-    STARTING_ENGINES = "starting the engines"
-    COMPUTING_REFERENCE = "computing reference log-probabilities"
-    CHECKING_GRADIENTS = "checking the gradients"
-    WAITING_FOR_DATA = "waiting for data"
-    GENERATING_ROLLOUTS = "generating rollouts"
-    TRAINING = "training"
-    EVALUATING = "evaluating"
-    SAVING = "saving"
-    EXPORTING = "exporting"
-    SENDING_METRICS = "sending metrics to trackers"
-    STOPPED = "stopped"
-    DONE = "done"
-
-
-class EventsWriter:
-    """Appends the phases of a run, and messages of its workers, to events.jsonl."""
-
-    def __init__(self, run_dir: Path) -> None:
-        self._path = run_dir / EVENTS_FILE
-
-    def write(self, phase: Phase, **details: JsonValue) -> None:
-        """Appends a line for a phase that begins now. If it has a `label`, that's shown instead of its name."""
-        self.write_message(phase=phase, **details)
-
-    def write_start(self, start_time: float) -> None:
-        """Appends an attempt's first phase, which began before the run directory was opened.
-
-        Args:
-            start_time: When the attempt began, as a Unix timestamp.
-        """
-        self.write(Phase.STARTING, time=round(start_time, 3))
-
-    def write_message(self, **details: JsonValue) -> None:
-        """Appends a line that does not change the phase, such as one with the key `warning`."""
-        with self._path.open("a") as file:
-            file.write(json.dumps({"time": time.time(), **details}) + "\n")
+def append_line(path: Path, line: str) -> None:
+    """Appends a line to a JSONL file. A full disk may have left an incomplete one, which readers skip."""
+    with path.open("a+b") as file:
+        is_complete = not file.tell() or os.pread(file.fileno(), 1, file.tell() - 1) == b"\n"
+        file.write(f"{line}\n".encode() if is_complete else f"\n{line}\n".encode())
 
 
 class JsonlTail:
@@ -224,9 +149,8 @@ def read_metrics(run_dir: AnyPath) -> list[JsonLine]:
     return read_jsonl(run_dir / METRICS_FILE)
 
 
-def read_step_metrics(run_dir: Path, step: int) -> dict[str, float]:
-    """Returns the numbers that were logged at a step."""
-    metrics = {name: value for line in read_metrics(run_dir) if line["step"] == step for name, value in line.items()}
+def select_numbers(metrics: Mapping[str, object]) -> dict[str, float]:
+    """Returns the metrics that are numbers, without the time. Users' callbacks can log other values."""
     return {name: value for name, value in metrics.items() if isinstance(value, int | float) and name != "time"}
 
 
@@ -238,35 +162,6 @@ def read_metrics_dataframe(run_dir: AnyPath) -> "pd.DataFrame":
     for line in read_metrics(run_dir):
         steps.setdefault(line["step"], {}).update(line)
     return pd.DataFrame(list(steps.values())) if steps else pd.DataFrame(columns=["step", "time"])
-
-
-def describe_phase(event: Mapping[str, Any]) -> str:
-    """Returns an event's phase for display, such as `rollouts 3 of 64`."""
-    return str(make_progress_line(event))
-
-
-def make_progress_line(event: Mapping[str, Any]) -> ProgressLine:
-    """Returns an event's phase, and how far it has come if the event says so."""
-    label = str(event.get(ACTIVITY) or event.get("label") or event["phase"])
-    return ProgressLine(label, done_ratio=event.get("done_ratio"), remaining_s=event.get("remaining_s"))
-
-
-def read_events(run_dir: AnyPath) -> list[JsonLine]:
-    """Returns the phases and messages in events.jsonl. A message gets the phase in which it was written.
-    An activity is included only while it's the latest news."""
-    lines = read_jsonl(run_dir / EVENTS_FILE)
-    events = [line for line in lines if line.keys().isdisjoint((EXPORT_PERCENT, ACTIVITY, "debug"))]
-    events += [line for line in lines[-1:] if line.get(ACTIVITY)]
-    phase = Phase.STARTING.value
-    for event in events:
-        phase = event.setdefault("phase", phase)
-    return events
-
-
-def read_start_time(run_dir: AnyPath) -> float:
-    """Returns the Unix time of a run's first start, which identifies it. 0 if it has no events."""
-    events = read_events(run_dir)
-    return float(events[0]["time"]) if events else 0.0
 
 
 def read_latest_metrics(run_dir: Path) -> dict[str, Any]:

@@ -18,16 +18,18 @@ from statistics import fmean
 from typing import TYPE_CHECKING, Any, NamedTuple, TextIO
 
 from raylm.config.metrics import REWARD_SOURCE_METRIC
-from raylm.runs.metrics import (
-    ACTIVITY,
+from raylm.runs.events import (
     EVENTS_FILE,
-    EXPORT_PERCENT,
-    METRICS_FILE,
-    JsonLine,
-    JsonlTail,
+    Activity,
+    AttemptEnd,
+    ExportProgress,
+    Message,
     Phase,
-    make_progress_line,
+    PhaseStart,
+    TrainingStart,
+    parse_event,
 )
+from raylm.runs.metrics import METRICS_FILE, JsonLine, JsonlTail
 from raylm.runs.run_dir import RunDir
 from raylm.runs.worker_log import WorkerLog
 from raylm.utils.activity import listen_to_activity
@@ -153,9 +155,11 @@ def watch_export(run_dir: Path) -> AbstractContextManager[None]:
 
     def read_lines() -> ProgressLines:
         nonlocal percent
-        for event in events.read():
-            worker_log.show(event)
-            percent = event.get(EXPORT_PERCENT, percent)
+        for event in map(parse_event, events.read()):
+            if isinstance(event, Message):
+                worker_log.show(event)
+            elif isinstance(event, ExportProgress):
+                percent = event.export_percent
         line = _add_elapsed(_describe_export(percent), time.monotonic() - began)
         return ProgressLines(f"{Phase.EXPORTING} {percent - percent % 10}%", [line])
 
@@ -179,6 +183,8 @@ class RunProgress:
 
     def __init__(self, run_dir: Path, *, trial: int | None = None) -> None:
         """Starts following a run. For a sweep's trial, pass its number as `trial` to omit its INFO messages."""
+        self.has_begun = False
+        """Whether an attempt has passed its checks since then."""
         self._is_trial = trial is not None
         self._events = JsonlTail(run_dir / EVENTS_FILE, from_start=False)
         self._metrics = JsonlTail(run_dir / METRICS_FILE, from_start=False)
@@ -204,15 +210,15 @@ class RunProgress:
     def read_lines(self) -> ProgressLines:
         """Returns the progress in one line. Logs the mean loss after each tenth of the run, and each evaluation."""
         metrics = self._metrics.read()  # before the events, which have the first step of these metrics
-        for event in [*self._start.read(), *self._events.read()]:
-            if "info" not in event or not self._is_trial:
+        for event in map(parse_event, [*self._start.read(), *self._events.read()]):
+            if isinstance(event, Message) and not (event.info and self._is_trial):
                 self._worker_log.show(event)
-            if "phase" in event:
+            elif isinstance(event, PhaseStart):
                 self._begin_phase(event)
-            elif EXPORT_PERCENT in event:
-                self._line = _describe_export(event[EXPORT_PERCENT])
-            elif ACTIVITY in event:
-                self._line = ProgressLine(event[ACTIVITY] or self._phase)
+            elif isinstance(event, ExportProgress):
+                self._line = _describe_export(event.export_percent)
+            elif isinstance(event, Activity):
+                self._line = ProgressLine(event.activity or self._phase)
         for line in metrics:
             if "train/reward" in line:
                 self._rollout_metrics = line
@@ -222,17 +228,18 @@ class RunProgress:
                 _log_evaluation(line)
         return self._describe_progress()
 
-    def _begin_phase(self, event: dict[str, Any]) -> None:
-        self._phase = event["phase"]
-        self._line = make_progress_line(event)
-        self._num_steps = event.get("num_steps", self._num_steps)
-        self._takes_steps = event.get("step", self._num_steps) < self._num_steps
-        self._model = event.get("model") or ""
-        self._ended = time.monotonic() if "model" in event else None  # the last event of a run
-        if "workers" in event:
-            self._shown = {"train/loss": event["step"], "eval/loss": event["step"] or -1}
+    def _begin_phase(self, event: PhaseStart) -> None:
+        self._phase = event.phase
+        self._line = ProgressLine(event.label or event.phase, "", event.done_ratio, event.remaining_s)
+        self._num_steps = event.num_steps or self._num_steps
+        self._takes_steps = event.step is not None and event.step < self._num_steps
+        self._model = (event.model or "") if isinstance(event, AttemptEnd) else ""
+        self._ended = time.monotonic() if isinstance(event, AttemptEnd) else None
+        self.has_begun |= event.phase == Phase.STARTING_WORKERS
+        if isinstance(event, TrainingStart):
+            self._previous_step = event.step or 0
+            self._shown = {"train/loss": self._previous_step, "eval/loss": self._previous_step or -1}
             self._recent = []
-            self._previous_step = event["step"]
 
     def _add_step(self, line: JsonLine) -> None:
         if self._has_tenth_ended:

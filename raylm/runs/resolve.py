@@ -20,8 +20,8 @@ from raylm.models.lora.files import read_adapter_config
 from raylm.models.resolved import Ancestor, ResolvedModel
 from raylm.runs.attempts import Attempt, read_attempts
 from raylm.runs.checkpoints.layout import check_not_checkpoint, find_newest_step, format_export_command
+from raylm.runs.events import read_start_time
 from raylm.runs.fingerprint import fingerprint_adapter, fingerprint_model
-from raylm.runs.metrics import read_start_time
 from raylm.runs.parents import PARENT_FOLDERS
 from raylm.runs.run_dir import MARKER
 from raylm.storage.endpoints import TRUSTED_VARIABLE, is_named

@@ -1,8 +1,8 @@
-"""Reads which rows each step trained on, and their losses. trainer/callbacks/row_log.py writes the records.
+"""Reads which rows each step trained on, and their losses. training/supervisor.py writes the records.
 
-`rows/TIME-START-ATTEMPT/RANK` holds one rank's records, starting at step START + 1. After a restart, the new worker
-group gets a new folder and repeats the steps since the checkpoint. Records refer to files by their number in that
-attempt (attempts.py).
+`rows/TIME-START-ATTEMPT` holds one worker group's records, starting at step START + 1, with a new file after each
+checkpoint. After a restart, the new group gets a new folder and repeats the steps since the checkpoint. Records refer
+to files by their number in that attempt (attempts.py).
 """
 
 import math
@@ -61,7 +61,7 @@ def list_stages(run: RunDir) -> list[Stage]:
 
 
 def read_trained_rows(run: RunDir) -> np.ndarray:
-    """Returns every step's rows, (rows,) TRAINED, sorted by step. File numbers index `list_row_files`."""
+    """Returns every step's rows, (rows,) TRAINED, sorted by step and row. File numbers index `list_row_files`."""
     stages = list_stages(run)
     _, numbers = _number_files(stages)
     parts = [np.zeros(0, TRAINED)]
@@ -75,7 +75,8 @@ def read_trained_rows(run: RunDir) -> np.ndarray:
                 records["row"]["file"] = np.array(numbers[stage.attempt.number])[records["row"]["file"]]
             parts.append(records)
     records = np.concatenate(parts)
-    return records[np.argsort(records["step"], kind="stable")]
+    # Ranks' records arrive in any order.
+    return records[np.lexsort((records["row"]["index"], records["row"]["file"], records["step"]))]
 
 
 def list_row_files(run: RunDir) -> list[str]:

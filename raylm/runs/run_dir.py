@@ -28,8 +28,9 @@ from raylm.models.files.download import MODEL_CONFIGS
 from raylm.models.files.folder import derive_model_name, list_model_files
 from raylm.runs.attempts import ATTEMPTS_FILE, pin_defaults, read_attempts
 from raylm.runs.checkpoints.layout import list_checkpoint_folders
-from raylm.runs.control import PAUSE_FILE, STOP_FILE
-from raylm.runs.metrics import EVENTS_FILE, METRICS_FILE
+from raylm.runs.control import STOP_FILE
+from raylm.runs.events import EVENTS_FILE
+from raylm.runs.metrics import METRICS_FILE
 from raylm.runs.parents import PARENT_FOLDERS, use_links, use_originals
 from raylm.storage.files import get_user_cache, write_atomically
 from raylm.storage.filesystem import format_path, get_basename, get_scheme, join_url
@@ -44,6 +45,7 @@ EVAL_SUMMARY_FILE = "data-eval.json"
 HELD_OUT_FILE = "held-out.jsonl"
 """File with the rows held out by `data.eval_ratio`, for `raylm evaluate`."""
 FAILURE_FILE = "failure.txt"
+ALIVE_FILE = "alive.txt"
 REJECTED_FILE = "rejected.jsonl"
 REJECTED_EVAL_FILE = "rejected-eval.jsonl"
 PIECES_FILE = "pieces.json"
@@ -116,7 +118,7 @@ class RunDir:
     failure = _Path(FAILURE_FILE)
     """File with the error that ended the run."""
     ranks = _Path("ranks")
-    """Folder with the heartbeats of the workers."""
+    """Folder with the empty files that say how far the latest attempt has come."""
 
     @property
     def stepped(self) -> Path:
@@ -184,8 +186,8 @@ class RunDir:
     """File with the id of the workers' placement group, if raylm must remove the group itself."""
     stuck = _Path("stuck.txt")
     """File that names the stuck rank."""
-    stopped = _Path("stopped.txt")
-    """File with the reason why the run ended before its last step."""
+    alive = _Path(ALIVE_FILE)
+    """File with the Unix time at which a run in object storage was last known to be running, or 0."""
 
 
 _MODEL_FOLDERS = ("export", "adapter")
@@ -211,7 +213,6 @@ _NAMES = (
     "hosts",
     "mlflow-artifacts",
     "mlflow.db",
-    "pause",
     "report.html",
     "stop",
     "tensorboard",
@@ -221,7 +222,7 @@ _NAMES = (
 """All files and folders that raylm writes into a run directory. Others belong to the user and are never deleted."""
 _NEEDED_BY_START = ("ranks", "raylm-start", SNAPSHOTS_FOLDER)
 _WEIGHTS = (*_MODEL_FOLDERS, *PARENT_FOLDERS.values(), _CHECKPOINTS)
-_NOT_HISTORY = (*_NEEDED_BY_START, *_WEIGHTS, "ray", "placement_group", PAUSE_FILE, STOP_FILE, TRACES_FOLDER)
+_NOT_HISTORY = (*_NEEDED_BY_START, *_WEIGHTS, "ray", "placement_group", STOP_FILE, TRACES_FOLDER)
 HISTORY_NAMES = tuple(name for name in _NAMES if name not in _NOT_HISTORY)
 """The small files and folders that record what a run has done."""
 
@@ -448,15 +449,15 @@ def open_run_dir(config: TrainConfig, *, wait_s: float = 0.0) -> Iterator[RunDir
 
 
 def begin_run(config: TrainConfig, run: RunDir) -> None:
-    """Deletes the earlier run, unless this one resumes it, and removes old requests to stop or pause. Writes
-    config.yaml. Called after all checks."""
+    """Deletes the earlier run, unless this one resumes it, and removes an old request to stop. Writes config.yaml.
+    Called after all checks."""
     if not config.training.resume:
         for place in {run.store, run.path}:
             delete_run(place, keep=_NEEDED_BY_START)
     if not read_attempts(run.path):  # no earlier attempt needs a snapshot
         _delete_unread_snapshots(config, run)
-    outdated = [run.path / name for name in (STOP_FILE, PAUSE_FILE, REJECTED_FILE)]  # each attempt lists these rows
-    for file in (run.failure, run.stopped, run.stuck, run.stepped, *outdated):
+    outdated = [run.path / name for name in (STOP_FILE, REJECTED_FILE)]  # each attempt lists these rows
+    for file in (run.failure, run.stuck, run.stepped, *outdated):
         file.unlink(missing_ok=True)
     for file in run.start.iterdir():
         with (run.path / file.name).open("ab" if file.name == EVENTS_FILE else "wb") as target:

@@ -10,15 +10,18 @@ import json
 import logging
 import math
 import threading
+import time
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager, suppress
+from functools import partial
 from pathlib import Path
 
 from raylm.errors import RunDirError
 from raylm.models.files.download import MODEL_CONFIGS
 from raylm.models.files.licenses import list_licenses
 from raylm.runs.attempts import ATTEMPTS_FILE
-from raylm.runs.metrics import EVENTS_FILE, METRICS_FILE
+from raylm.runs.events import EVENTS_FILE
+from raylm.runs.metrics import METRICS_FILE
 from raylm.runs.run_dir import HISTORY_NAMES, MARKER, RunDir, clear_working_copy, delete_model
 from raylm.storage.files import get_user_cache, write_atomically
 from raylm.storage.locks import lock_file, work_folder
@@ -34,6 +37,7 @@ from raylm.storage.remote_path import (
 logger = logging.getLogger(__name__)
 
 _INTERVAL_S = 60.0
+_MISSED_UPLOADS = 3
 _VERSIONS_FILE = ".raylm-stored"
 """Records which version of each local file is in storage."""
 
@@ -61,6 +65,12 @@ def open_existing_run(location: str | Path, names: Collection[str] = HISTORY_NAM
 def is_working_copy(folder: Path) -> bool:
     """Returns whether a folder is a local copy of a run in object storage."""
     return (folder / _VERSIONS_FILE).is_file()
+
+
+def is_alive(folder: Path) -> bool:
+    """Returns whether a working copy's run has recently uploaded a sign of life. Object storage has no locks."""
+    file = RunDir(folder).alive
+    return file.is_file() and time.time() - float(file.read_text()) < _MISSED_UPLOADS * _INTERVAL_S
 
 
 def restore_history(run: RunDir, names: Collection[str] = HISTORY_NAMES) -> None:
@@ -110,30 +120,33 @@ def keep_history_stored(run: RunDir) -> Iterator[None]:
     store = run.store
     for name in json.loads((run.path / _VERSIONS_FILE).read_text()).keys() - _list_versions(run).keys():
         delete_path(store / name)  # this attempt has removed it, such as the previous one's failure.txt
-    retry(upload_history, run)
     ended = threading.Event()
+
+    def upload() -> None:
+        write_atomically(run.alive, str(0 if ended.is_set() else time.time()))
+        upload_history(run)
 
     def try_upload() -> None:
         try:
-            upload_history(run)
-        except RunDirError as error:
+            upload()
+        except (RunDirError, OSError) as error:
             logger.warning("The latest metrics and events couldn't be uploaded: %s", error)
 
     def repeat() -> None:
         while not ended.wait(_INTERVAL_S):
             try_upload()
 
+    retry(upload)
     thread = threading.Thread(target=repeat, name="raylm-history", daemon=True)
     thread.start()
+    finish = try_upload
     try:
         yield
-    except BaseException:
-        try_upload()
-        raise
+        finish = partial(retry, upload)
     finally:
         ended.set()
         thread.join()
-    retry(upload_history, run)
+        finish()
 
 
 def upload_history(run: RunDir) -> None:

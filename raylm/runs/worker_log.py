@@ -1,20 +1,19 @@
 """Forwards logs from training workers and their actors to events.jsonl and the driver's console.
 
-Ray can forward all process output, but it's mostly noise and wouldn't be saved with the run. Instead, workers append
-their log records to events.jsonl, which the driver already reads (runs/progress.py).
+Ray can forward all process output, but it's mostly noise and wouldn't be saved with the run. Instead, log records
+become events, which the driver already reads (runs/progress.py).
 """
 
 import logging
 import os
 import socket
 import warnings
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from pathlib import Path
-from typing import Any, TextIO
+from typing import TextIO
 
 from raylm.cluster.ray_jobs import make_job_paths_relative
-from raylm.runs.metrics import ACTIVITY, EventsWriter
+from raylm.runs.events import Activity, Message, Send
 from raylm.utils.activity import listen_to_activity
 from raylm.utils.display import InternalHandler, details
 from raylm.utils.log_level import choose_log_level
@@ -26,14 +25,14 @@ _SEPARATE_LOGGERS = ("transformers",)
 
 
 @contextmanager
-def log_to_events(run_dir: Path, *, rank: int, is_driver: bool) -> Iterator[None]:
-    """Within the block, appends the warnings of this process to events.jsonl, and on rank 0 raylm's other messages and
-    activity. Messages to `details` go nowhere else.
+def log_to_events(send: Send, *, rank: int, is_driver: bool) -> Iterator[None]:
+    """Within the block, sends the warnings of this process, and on rank 0 raylm's other messages and activity.
+    Messages to `details` go nowhere else.
 
     Args:
         is_driver: Whether the worker runs in the driver, which prints them itself.
     """
-    handler = _EventsHandler(run_dir, rank)
+    handler = _EventsHandler(send, rank)
     separate = [log for log in map(logging.getLogger, _SEPARATE_LOGGERS) if not log.propagate]
     loggers = [logging.root, details, *separate]
     details.propagate = False
@@ -60,9 +59,9 @@ def set_up_worker_logging() -> None:
             console.addFilter(_is_of_other_package)
 
 
-def log_actor_to_events(run_dir: Path, actor: str) -> None:
-    """Appends raylm's warnings to events.jsonl, labeled with the actor's name, until this process ends."""
-    handler = _EventsHandler(run_dir, 0, make_job_paths_relative(actor))
+def log_actor_to_events(send: Send, actor: str) -> None:
+    """Sends raylm's warnings, labeled with the actor's name, until this process ends."""
+    handler = _EventsHandler(send, 0, make_job_paths_relative(actor))
     handler.setLevel(logging.WARNING)
     logging.getLogger("raylm").addHandler(handler)
 
@@ -78,31 +77,30 @@ class WorkerLog:
         self._prefix = prefix
         self._first_writer: dict[str, int | str] = {}
 
-    def show(self, event: Mapping[str, Any]) -> None:
-        """Logs a line of events.jsonl if it has a message of another process."""
-        if event.get("process") == _get_process_name():
+    def show(self, message: Message) -> None:
+        """Logs a message if it comes from another process."""
+        if message.process == _get_process_name():
             return
-        if "debug" in event:
-            logger.debug("%s%s", self._prefix, event["debug"])
-        if "info" in event and "is_detail" not in event:
-            logger.info("%s%s", self._prefix, event["info"])
-        rank = event.get("rank", 0)
-        writer = event["process"] if "actor" in event else rank
-        if "warning" in event and self._first_writer.setdefault(event["warning"], writer) == writer:
-            name = f"rank {rank}" if rank else event.get("actor")
-            logger.warning("%s%s%s", self._prefix, f"{name}: " if name else "", event["warning"])
+        if message.debug:
+            logger.debug("%s%s", self._prefix, message.debug)
+        if message.info and not message.is_detail:
+            logger.info("%s%s", self._prefix, message.info)
+        writer = message.process if message.actor else message.rank
+        if message.warning and self._first_writer.setdefault(message.warning, writer) == writer:
+            name = f"rank {message.rank}" if message.rank else message.actor
+            logger.warning("%s%s%s", self._prefix, f"{name}: " if name else "", message.warning)
 
 
 class _EventsHandler(InternalHandler):
-    def __init__(self, run_dir: Path, rank: int, actor: str = "") -> None:
+    def __init__(self, send: Send, rank: int, actor: str = "") -> None:
         super().__init__()
-        self._events = EventsWriter(run_dir)
+        self._send = send
         self._rank = rank
-        self._actor = {"actor": actor} if actor else {}
+        self._actor = actor
 
     def write_activity(self, text: str) -> None:
         if self._rank == 0:
-            self._events.write_message(**{ACTIVITY: text})
+            self._send(Activity(text))
 
     def emit(self, record: logging.LogRecord) -> None:
         is_warning = record.levelno >= logging.WARNING
@@ -110,11 +108,18 @@ class _EventsHandler(InternalHandler):
         if record.name == logger.name or not (is_warning or is_info):
             return
         with suppress(OSError, TypeError, ValueError):  # a full disk, or arguments that do not fit the message
-            kind = "warning" if is_warning else record.levelname.lower()
-            message: dict[str, str | bool] = {kind: self.format(record)}
-            if record.name == details.name:
-                message["is_detail"] = True
-            self._events.write_message(**message, **self._actor, rank=self._rank, process=_get_process_name())
+            text = self.format(record)
+            is_debug = record.levelno < logging.INFO
+            message = Message(
+                warning=text if is_warning else "",
+                info="" if is_warning or is_debug else text,
+                debug=text if is_debug else "",
+                is_detail=record.name == details.name,
+                rank=self._rank,
+                actor=self._actor,
+                process=_get_process_name(),
+            )
+            self._send(message)
 
 
 def _is_of_other_package(record: logging.LogRecord) -> bool:

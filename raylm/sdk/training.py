@@ -103,7 +103,7 @@ def train(
     """
     from raylm.config.train import TrainConfig
     from raylm.data.snapshots.objects import load_with_objects
-    from raylm.trainer.callbacks import add_callbacks
+    from raylm.training.callbacks import add_callbacks
 
     keywords = drop_defaults(
         model=model,

@@ -5,4 +5,6 @@ Start with `train_worker` in main.py. It takes a `WorkerJob` (job.py), and from 
 1. data.py, which picks this rank's micro-batches for each step.
 2. loop.py, which calls the callbacks (callbacks/) around each step.
 3. step.py, which computes the gradients and lets a strategy (strategies/) update the weights.
+
+Besides checkpoints and other large files, everything that leaves a rank goes through its channel.py.
 """

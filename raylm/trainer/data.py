@@ -19,7 +19,7 @@ from raylm.data.batching.reader import FetchWindow, StepReader, StepRows, split_
 from raylm.data.batching.sampler import BatchOrder
 from raylm.data.tokenization.table import TokenTable, gather_examples
 from raylm.errors import DataError, LateDataError
-from raylm.runs.metrics import Phase
+from raylm.runs.events import Phase
 from raylm.trainer.callbacks.base import Run
 
 if TYPE_CHECKING:
@@ -77,10 +77,10 @@ class WorkerData:
             job.config,
             use_gpu=job.resources.use_gpu,
             gpu_fraction=job.resources.engine_gpu_share,
-            run_dir=job.run_dir.path,
+            send=run.send,
             worker_gpus=worker_gpus,
         )
-        return RolloutCollector(job.config, job.run_dir.path, self.open_steps(run), engines, self.prompts)
+        return RolloutCollector(job.config, run.send, self.open_steps(run), engines, self.prompts)
 
     def find_window_start(self, run: Run) -> tuple[int, ...]:
         """Returns where a run that resumes after the current step must start reading."""

@@ -11,6 +11,7 @@ from raylm.runs.attempts import Attempt
 from raylm.runs.checkpoints.layout import read_meta
 from raylm.runs.run_dir import RunDir
 from raylm.storage.remote_path import AnyPath, retry
+from raylm.trainer.supervisor import ScoreReport
 
 if TYPE_CHECKING:
     from raylm.data.batching.sampler import WindowStart
@@ -93,7 +94,7 @@ class WorkerJob:
     attempts: tuple[Attempt, ...] = ()
     """The attempts that produced `start_from`, followed by this attempt."""
     is_trial: bool = False
-    """Whether the run is a sweep's trial. A trial reports to the sweep by saving a checkpoint."""
+    """Whether the run is a sweep's trial (callbacks/trial.py)."""
 
     @property
     def attempt_number(self) -> int:
@@ -138,3 +139,5 @@ class WorkerResult:
     """Why the run ended before its last step, or None."""
     node_id: str | None = None
     """Ray's id of the worker's node. None without Ray."""
+    last_report: ScoreReport | None = None
+    """A trial's score at the step where it ended, if it has one."""

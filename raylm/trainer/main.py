@@ -1,7 +1,6 @@
 """The worker function: it loads the model and trains it on one rank.
 
-It doesn't import Ray, and it doesn't know whether Ray Train (launch/ray_train.py) or a plain call
-(launch/in_process.py) started it.
+It doesn't import Ray, and it doesn't know whether Ray Train or a plain call started it (training/launch/).
 """
 
 import itertools
@@ -28,22 +27,23 @@ from raylm.objectives.roles import make_policy_use
 from raylm.optim.build import build_optimizer
 from raylm.optim.grad_scaler import LossScaler
 from raylm.optim.registry import get_optimizer_spec
-from raylm.runs.environment import write_host
-from raylm.runs.metrics import EventsWriter, Phase
-from raylm.storage.files import write_atomically
+from raylm.runs.environment import describe_host
+from raylm.runs.events import ModelLoaded, Phase, PhaseStart
 from raylm.trainer.callbacks.base import Callback, Run
-from raylm.trainer.callbacks.checkpoints import Checkpoints
+from raylm.trainer.callbacks.checkpoints import Checkpoints, compute_score
 from raylm.trainer.callbacks.data_end import DataEnd
 from raylm.trainer.callbacks.ema import MovingAverage
 from raylm.trainer.callbacks.evaluation import Evaluation, evaluate
 from raylm.trainer.callbacks.heartbeat import Heartbeat
+from raylm.trainer.callbacks.history import History
 from raylm.trainer.callbacks.load import load_callback
 from raylm.trainer.callbacks.metrics import Metrics
 from raylm.trainer.callbacks.prefix_sharing import PrefixSharingLog
 from raylm.trainer.callbacks.profiler import Profiler
 from raylm.trainer.callbacks.reports import Reports
-from raylm.trainer.callbacks.row_log import RowLog
 from raylm.trainer.callbacks.stopping import EarlyStopping, StopRequests
+from raylm.trainer.callbacks.trial import TrialReports, TrialStops, compute_trial_score
+from raylm.trainer.channel import Channel
 from raylm.trainer.data import WorkerData, receive_steps
 from raylm.trainer.host_memory import choose_experts_folder
 from raylm.trainer.job import THIS_PROCESS, Launcher, Report, WorkerJob, WorkerResult
@@ -52,6 +52,7 @@ from raylm.trainer.model_files import fetch_models
 from raylm.trainer.overview import log_overview
 from raylm.trainer.strategies.base import Strategy
 from raylm.trainer.strategies.build import build_strategy
+from raylm.trainer.supervisor import HostFound
 from raylm.utils.device import avoid_fragmentation
 from raylm.utils.display import details
 from raylm.utils.dtypes import has_native_bf16
@@ -64,31 +65,28 @@ def train_worker(
     job: WorkerJob,
     data: WorkerData,
     device: torch.device,
+    channel: Channel,
     *,
-    rank: int,
     world_size: int,
     launcher: Launcher = THIS_PROCESS,
     is_node_preempted: Callable[[], bool] = lambda: False,
     host_share: float = 1.0,
     report: Report = lambda metrics, checkpoint: None,
-    store_history: Callable[[], None] = lambda: None,
 ) -> WorkerResult:
     """Trains on this rank, and ends with a complete checkpoint.
 
     Args:
+        channel: This rank's link to the outside.
         is_node_preempted: Returns whether a node of this run will be preempted soon. Called on rank 0.
         host_share: The fraction of the node's host memory that this worker may use.
         report: Tells the launcher about new metrics and checkpoints.
-        store_history: Returns once this node's metrics and other small files are in the run's storage.
     """
     config = job.config
-    events = EventsWriter(job.run_dir.path) if rank == 0 else None
-    write_host(job.run_dir.path)
+    rank = channel.rank
+    channel.send(HostFound(describe_host()))
     if device.type == "cuda":
         avoid_fragmentation()
-    if events:
-        events.write(Phase.LOADING_MODEL)
-        job.run_dir.stopped.unlink(missing_ok=True)  # left by lost workers, or by an earlier attempt on this node
+    channel.send(PhaseStart(Phase.LOADING_MODEL))
     precision = choose_training_precision(config, on_gpu=device.type == "cuda", has_bf16=has_native_bf16(device))
     start_step = job.read_start_step()
     log_overview(job, device, precision, launcher, rank=rank, world_size=world_size)
@@ -98,14 +96,12 @@ def train_worker(
 
     def place_model(model: "PreTrainedModel") -> Strategy:
         module = make_module(model, config, device, precision)
-        if events:
-            _report_model(module, config, events)
+        _report_model(module, config, channel)
         head_dims = list_head_dims(module.model.config)
         tied_names = find_tied_names(module.model)
         build = partial(build_optimizer, config=config.optimizer, head_dims=head_dims, tied_names=tied_names)
         strategy = build_strategy(config, module, build, device, precision=precision)
-        if events:
-            events.write(Phase.CHECKING_MODEL)  # what `load_checked` does next
+        channel.send(PhaseStart(Phase.CHECKING_MODEL))  # what `load_checked` does next
         return strategy
 
     experts_folder = choose_experts_folder(job, host_share, rank=rank, world_size=world_size)
@@ -117,13 +113,13 @@ def train_worker(
     if group_size > 1:
         strategy.sequence_group, _ = torch.distributed.new_subgroups(group_size=group_size)
     scaler = LossScaler() if precision == "fp16" else None
-    run = Run(job, strategy, precision, scaler, start_step)
-    run.events_file = events
+    run = Run(job, strategy, precision, scaler, start_step, send=channel.send, read_metrics=channel.read_metrics)
     steps: Iterable[Sequence[PackedBatch]] = itertools.repeat(())  # the Rollouts callback provides the micro-batches
     if not config.objective.is_online:
         steps = receive_steps(run, data.read_training(run))
     reports = Reports(report)
-    callbacks = [*build_callbacks(run, data, is_node_preempted, store_history), reports]
+    trial = TrialReports(channel.supervisor) if job.is_trial else None
+    callbacks = [*build_callbacks(run, data, channel, is_node_preempted, trial), reports]
     try:
         train_loop(run, steps, callbacks)
     except (UnscoredError, LateDataError):
@@ -132,13 +128,11 @@ def train_worker(
         raise
     # `Callback.close` can't send the last report: it also runs after an error, when a rank may be missing.
     reports.send(run)
-    if events and run.stopped:
-        write_atomically(job.run_dir.stopped, run.stopped)
-    return WorkerResult(run.step, run.stopped)
+    return WorkerResult(run.step, run.stopped, last_report=trial.last if trial else None)
 
 
 def build_callbacks(
-    run: Run, data: WorkerData, is_node_preempted: Callable[[], bool], store_history: Callable[[], None]
+    run: Run, data: WorkerData, channel: Channel, is_node_preempted: Callable[[], bool], trial: TrialReports | None
 ) -> Iterator[Callback]:
     """Yields all callbacks of a run in the order in which they are called. Imports only those that the run uses."""
     config = run.config
@@ -186,10 +180,13 @@ def build_callbacks(
         from raylm.trainer.callbacks.online_reference import OnlineReference
 
         yield OnlineReference()
-    yield Checkpoints(data, store_history)  # from here on, the weights are the checkpoint's
-    yield RowLog()
-    yield Heartbeat()
-    yield StopRequests(is_node_preempted)
+    # From here on, the weights are the checkpoint's.
+    yield Checkpoints(data, channel, compute_trial_score if trial else compute_score)
+    yield Heartbeat(channel)  # before anything waits for the supervisor
+    yield History(channel)
+    yield StopRequests(channel, is_node_preempted)
+    if trial:
+        yield TrialStops()
     if get_optimizer_spec(config.optimizer.name).estimates_curvature:
         from raylm.trainer.callbacks.hessian import HessianEstimate
 
@@ -211,12 +208,14 @@ def build_callbacks(
         yield TaskScores()
     yield from map(load_callback, training.callbacks)
     yield EarlyStopping()  # after all metrics of the step
+    if trial:
+        yield trial
 
 
-def _report_model(module: LossModule, config: TrainConfig, events: EventsWriter) -> None:
+def _report_model(module: LossModule, config: TrainConfig, channel: Channel) -> None:
     total = sum(count_original_elements(module).values())
     trained = module.num_trainable
-    events.write(Phase.PLACING_MODEL, parameters=total, trainable_parameters=trained)
+    channel.send(ModelLoaded(Phase.PLACING_MODEL, parameters=total, trainable_parameters=trained))
     if config.training.method == "lisa":
         details.info("LISA trains %s of %s parameters, a few layers at a time", f"{trained:,}", f"{total:,}")
     else:

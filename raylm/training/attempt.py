@@ -30,7 +30,7 @@ from raylm.runs.attempts import (
 )
 from raylm.runs.changes import SAME_STEPS
 from raylm.runs.control import NO_IMPROVEMENT, REQUESTED, TIME_LIMIT
-from raylm.runs.metrics import EventsWriter, Phase
+from raylm.runs.events import Phase, PhaseStart, append_event
 from raylm.runs.parents import link_parent, use_links
 from raylm.runs.run_dir import RunDir, begin_run, dump_stored_settings, open_run_dir
 from raylm.runs.storage import take_over
@@ -92,7 +92,7 @@ def open_run(resolved: ResolvedRun, *, start_time: float | None = None, wait_s: 
     config = resolved.config
     start_time = start_time or time.time()
     with open_run_dir(config, wait_s=wait_s) as run_dir:
-        EventsWriter(run_dir.start).write_start(start_time)
+        append_event(run_dir.start, PhaseStart(Phase.STARTING, time=round(start_time, 3)))
         point = find_resume_point(config, run_dir)
         point.check(run_dir, dump_stored_settings(config), fingerprint_inputs(config))
         with work_folder(run_dir.scratch) as scratch:
@@ -114,10 +114,10 @@ def is_finished(run: OpenRun, data: PreparedData, objects: Sequence[DataObject])
     attempt = _describe_attempt(run, config, data, number=last.number)
     if attempt.unordered_rows and attempt.unordered_rows == last.unordered_rows:  # only new attempts need the order
         attempt = replace(attempt, fingerprint={**attempt.fingerprint, ROWS_KEY: last.fingerprint[ROWS_KEY]})
-    end = read_end_event(run.dir) or {}
-    has_ended = end.get("steps") == point.step
+    end = read_end_event(run.dir)
+    has_ended = end is not None and end.steps == point.step
     has_steps_left = data.order.has_step(point.step, point.epoch)
-    if has_steps_left and not (has_ended and _stays_stopped(end.get("reason"), last, attempt)):
+    if has_steps_left and not (end and has_ended and _stays_stopped(end.reason, last, attempt)):
         return False
     _check_unchanged(run, attempt, data)
     _check_same_training(run.dir, point, attempt, was_stopped=has_steps_left)
@@ -152,7 +152,7 @@ def begin_attempt(run: OpenRun, data: PreparedData, layout: Layout, resources: R
     _clear_outdated_windows(job, len(data.dataset.windows))
     write_piece_list(run.dir, data.dataset)
     data.write_summary(run.dir, data.report)
-    EventsWriter(run.dir.path).write(Phase.STARTING_WORKERS)
+    append_event(run.dir.path, PhaseStart(Phase.STARTING_WORKERS))
     return job
 
 

@@ -16,15 +16,8 @@ from raylm.reports.run_report import sum_phase_seconds, write_run_report
 from raylm.runs.attempts import find_first_comparable_step, read_attempts
 from raylm.runs.checkpoints.layout import list_checkpoints, read_meta, select_best_checkpoint
 from raylm.runs.control import REQUESTED, TIME_LIMIT
-from raylm.runs.metrics import (
-    EventsWriter,
-    JsonLine,
-    Phase,
-    read_events,
-    read_latest_metrics,
-    read_metrics,
-    read_metrics_dataframe,
-)
+from raylm.runs.events import AttemptEnd, Phase, append_event, parse_event, read_events
+from raylm.runs.metrics import read_latest_metrics, read_metrics, read_metrics_dataframe
 from raylm.runs.run_dir import CONFIG_FILE, SUMMARY_FILE, RunDir
 from raylm.storage.filesystem import format_path, get_scheme
 from raylm.storage.remote_path import AnyPath, delete_path, parse_path, retry, to_location
@@ -163,18 +156,17 @@ def report_finished_run(run: RunDir) -> TrainResult:
 
 def write_end_event(run: RunDir, result: WorkerResult, *, model: str | None = None) -> None:
     """Writes an attempt's final event, including the exported model's location if there is one."""
-    events = EventsWriter(run.path)
+    phase = Phase.STOPPED if result.stopped else Phase.DONE
     num_attempts = len(read_attempts(run.path))
-    if result.stopped:
-        events.write(Phase.STOPPED, model=model, steps=result.steps, num_attempts=num_attempts, reason=result.stopped)
-    else:
-        events.write(Phase.DONE, model=model, steps=result.steps, num_attempts=num_attempts)
+    end = AttemptEnd(phase, steps=result.steps, num_attempts=num_attempts, model=model, reason=result.stopped)
+    append_event(run.path, end)
 
 
-def read_end_event(run: RunDir) -> JsonLine | None:
+def read_end_event(run: RunDir) -> AttemptEnd | None:
     """Returns the event that ended the latest attempt, or None if that attempt failed or was killed."""
     num_attempts = len(read_attempts(run.path))
-    return next((event for event in read_events(run.path) if event.get("num_attempts") == num_attempts), None)
+    ends = (event for event in map(parse_event, read_events(run.path)) if isinstance(event, AttemptEnd))
+    return next((end for end in ends if end.num_attempts == num_attempts), None)
 
 
 def has_all_results(config: TrainConfig, run: RunDir) -> bool:
@@ -185,7 +177,7 @@ def has_all_results(config: TrainConfig, run: RunDir) -> bool:
     if not config.export.enabled:
         return True
     has_adapter = not config.method.adapter or _find_model(run, run.adapter.name)
-    return bool(end["model"] and _find_model(run, run.export.name) and has_adapter)
+    return bool(end.model and _find_model(run, run.export.name) and has_adapter)
 
 
 def _find_model(run: RunDir, name: str) -> AnyPath | None:
@@ -197,8 +189,8 @@ def _find_model(run: RunDir, name: str) -> AnyPath | None:
 def _read_result(run: RunDir) -> TrainResult:
     end = read_end_event(run)
     assert end is not None
-    export = _find_model(run, run.export.name) if end["model"] else None
-    adapter = _find_model(run, run.adapter.name) if end["model"] else None
+    export = _find_model(run, run.export.name) if end.model else None
+    adapter = _find_model(run, run.adapter.name) if end.model else None
     record = read_record(export) if export else None
     lines = read_metrics(run.path)
     attempts = read_attempts(run.path)
@@ -207,16 +199,16 @@ def _read_result(run: RunDir) -> TrainResult:
     best = select_best_checkpoint(checkpoints)
     outcome = describe_outcome(
         lines,
-        exported_step or end["steps"],
-        is_complete=end.get("reason") not in (REQUESTED, TIME_LIMIT),
+        exported_step or end.steps,
+        is_complete=end.reason not in (REQUESTED, TIME_LIMIT),
         first_eval_step=find_first_comparable_step(attempts),
     )
     return TrainResult(
         run_dir=to_location(run.store),
         export_dir=to_location(export) if export else None,
         adapter_dir=to_location(adapter) if adapter else None,
-        steps=end["steps"],
-        stopped=end.get("reason"),
+        steps=end.steps,
+        stopped=end.reason,
         metrics=read_latest_metrics(run.path),
         data=json.loads((run.path / SUMMARY_FILE).read_text()),
         seconds=sum_phase_seconds(read_events(run.path), lines),

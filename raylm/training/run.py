@@ -8,13 +8,15 @@ from raylm.cluster.launchers import check_launcher
 from raylm.config.train import TrainConfig
 from raylm.data.snapshots.objects import LoadedConfig
 from raylm.runs.control import stop_on_signals
-from raylm.runs.metrics import EventsWriter, Phase
+from raylm.runs.events import Phase, PhaseStart, append_event
 from raylm.runs.naming import claim_output
 from raylm.runs.progress import watch_run
 from raylm.runs.storage import keep_history_stored
 from raylm.runs.trackers.uploader import send_metrics
 from raylm.storage.urls import hide_secrets
+from raylm.trainer.channel import open_channel
 from raylm.trainer.job import WorkerJob, WorkerResult
+from raylm.trainer.supervisor import Supervisor
 from raylm.training.attempt import OpenRun, begin_attempt, is_finished, link_parents, open_run
 from raylm.training.checks.cluster import check_cluster
 from raylm.training.data.datasets import PreparedData, prepare_data
@@ -31,6 +33,7 @@ from raylm.training.resolve import ResolvedRun, resolve, resolve_with_tokenizer
 from raylm.training.result import TrainResult, report_finished_run, report_run
 from raylm.training.resume.point import name_output_in_advice
 from raylm.training.snapshots import snapshot_into_run
+from raylm.training.supervisor import RunSupervisor, open_supervisor
 
 logger = logging.getLogger(__name__)
 
@@ -71,31 +74,44 @@ def run_training(loaded: LoadedConfig[TrainConfig], *, owns_process: bool = Fals
                 note_small_dataset(job.config, round(sum(data.table.count_examples()) * data.scale))
 
             with keep_history_stored(run.dir):
-                with send_metrics(job.config, run.dir.path):
-                    with stop_on_signals(run.dir.path) as interruption:
-                        result = launch(run, job, data, machines, in_process=in_process)
+                with send_metrics(job.config, run.dir.path) as set_status:
+                    is_actor = has_other_processes(job, data, in_process=in_process)
+                    with (
+                        stop_on_signals(run.dir.path) as interruption,
+                        open_supervisor(RunSupervisor, run.dir, is_actor=is_actor) as supervisor,
+                    ):
+                        result = launch(run, job, data, machines, supervisor, in_process=in_process)
+                    set_status("stopped" if result.stopped else "finished")
                     exported = export_trained_model(job, result)
-                    EventsWriter(run.dir.path).write(Phase.SENDING_METRICS)
+                    append_event(run.dir.path, PhaseStart(Phase.SENDING_METRICS))
                 return replace(report_run(run.dir, result, exported), signal=interruption.signal)
 
 
-def launch(run: OpenRun, job: WorkerJob, data: PreparedData, machines: Machines, *, in_process: bool) -> WorkerResult:
+def has_other_processes(job: WorkerJob, data: PreparedData, *, in_process: bool) -> bool:
+    """Returns whether workers, engines, reward sources or a feeder have to reach the supervisor from outside."""
+    return not in_process or bool(job.config.rollout) or data.needs_feeder
+
+
+def launch(
+    run: OpenRun, job: WorkerJob, data: PreparedData, machines: Machines, supervisor: Supervisor, *, in_process: bool
+) -> WorkerResult:
     """Runs `train_worker` (trainer/main.py) on Ray Train or in this process, and waits until it ends."""
     from raylm.training.planning.layout import advise_when_out_of_memory  # imports PyTorch
     from raylm.training.planning.plain_settings import advise_before_first_step
 
     # A feeder streams the windows in a fixed order, which `datasets=` wouldn't keep.
     with (
+        open_channel(supervisor, timeout_s=job.config.cluster.stuck_timeout_s) as channel,
         advise_when_out_of_memory(run.config, job, data.workload, machines),
-        feed_workers(job, data) as worker_data,
+        feed_workers(job, data, channel.send) as worker_data,
         advise_before_first_step(run, job, data.workload, machines),
     ):
         if in_process:
-            return train_in_process(job, worker_data)
+            return train_in_process(job, worker_data, channel)
         from ray.train.torch import TorchTrainer
 
-        trainer = TorchTrainer(ray_train.train_func, **ray_train.configure_trainer(job, worker_data))
-        with ray_train.supervise(trainer, job):
+        trainer = TorchTrainer(ray_train.train_func, **ray_train.configure_trainer(job, worker_data, channel))
+        with ray_train.guard(trainer, job):
             return ray_train.collect_result(job, trainer.fit())
 
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError
-from raylm.runs.metrics import EVENTS_FILE
+from raylm.runs.events import EVENTS_FILE
 from raylm.runs.progress import watch_run
 from raylm.training.data.datasets import PreparedData, fingerprint_data, prepare_data
 from raylm.training.data.steps import choose_steps

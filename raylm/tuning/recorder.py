@@ -13,7 +13,7 @@ from ray.tune.logger import JsonLoggerCallback
 from raylm.config.shared import ClusterConfig
 from raylm.errors import ClusterError, DataError, last_line
 from raylm.runs.attempts import read_attempts
-from raylm.runs.control import PAUSE_FILE, STOP_FILE
+from raylm.runs.control import STOP_FILE
 from raylm.runs.progress import ProgressLines, RunProgress
 from raylm.runs.run_dir import RunDir
 from raylm.runs.trackers.uploader import Uploader, join_uploaders, start_uploaders
@@ -119,8 +119,8 @@ class TrialRecorder(JsonLoggerCallback):
             problem = f"the cluster had no room for a trial within {self.cluster.start_timeout_s:.0f} s."
             remedy = f"See `ray status`, then continue with raylm sweep --resume {self.configs.sweep_dir}."
             raise ClusterError("resources", problem, remedy)
-        for number in self._running:
-            self._start_trackers(number)
+        for number, progress in self._running.items():
+            self._start_trackers(number, progress)
             if self._is_over():
                 (self.configs.trial_dir(number) / STOP_FILE).touch()
 
@@ -129,8 +129,7 @@ class TrialRecorder(JsonLoggerCallback):
         self.log_trial_start(trial)
         stored = self.trials[int(str(trial))]
         run_dir = self.configs.trial_dir(stored.number)
-        for name in (STOP_FILE, PAUSE_FILE):
-            (run_dir / name).unlink(missing_ok=True)
+        (run_dir / STOP_FILE).unlink(missing_ok=True)
         if self._is_over():
             (run_dir / STOP_FILE).touch()
             return
@@ -245,10 +244,10 @@ class TrialRecorder(JsonLoggerCallback):
         is_out_of_tokens = budget.tokens and sum(trial.last.tokens for trial in self.trials.values()) >= budget.tokens
         return bool(self.is_interrupted or is_out_of_time or is_out_of_tokens)
 
-    def _start_trackers(self, number: int) -> None:
+    def _start_trackers(self, number: int, progress: RunProgress) -> None:
         """Starts a trial's trackers once its run has begun. They run in the driver, which has their credentials."""
         run_dir = self.configs.trial_dir(number)
-        if number not in self._uploaders and (run_dir / PAUSE_FILE).is_file():
+        if number not in self._uploaders and progress.has_begun:
             metrics = self.configs.build(number, self.trials[number].settings).metrics  # saved configs omit secrets
             config = read_attempts(run_dir)[-1].load_config().model_copy(update={"metrics": metrics})
             self._uploaders[number] = start_uploaders(config, run_dir)
@@ -257,9 +256,10 @@ class TrialRecorder(JsonLoggerCallback):
         self.log_trial_end(trial)
         if stored.number not in self._running:
             return
-        self._running.pop(stored.number).read_lines()  # logs its last warnings
+        progress = self._running.pop(stored.number)
+        progress.read_lines()  # logs its last warnings
+        self._start_trackers(stored.number, progress)
         self._num_failures = 0 if stored.reports else self._num_failures + 1
-        self._start_trackers(stored.number)
         for uploader in self._uploaders.get(stored.number, ()):
             uploader.end(stored.state if stored.has_ended else "stopped")
         best = stored.find_best_report(self.configs.metric, self.configs.config.mode)

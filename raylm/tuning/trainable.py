@@ -1,17 +1,16 @@
-"""A trial as a Ray Tune trainable. Each step returns one report: the metrics at the run's next checkpoint.
+"""A trial as a Ray Tune trainable. Each step returns the run's next report.
 
 A trial first replays its stored reports, without training, so the searcher and scheduler of a resumed sweep catch up.
-Then it trains in a thread, which waits at each checkpoint until Tune asks for the next report or stops the trial.
+Then it trains in a thread, which waits at each report until Tune asks for the next or stops the trial (supervisor.py).
 It's a class because Tune gives a function trainable no time to release its workers or its GPU.
 """
 
 import math
 import os
-import statistics
 import time
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import ExitStack, suppress
-from dataclasses import replace
+from dataclasses import asdict, replace
 from pathlib import Path
 
 from ray.tune import Trainable
@@ -19,9 +18,7 @@ from ray.tune import Trainable
 from raylm.cluster.connection import WORKER_ENVIRONMENT, quiet_ray
 from raylm.errors import RaylmError, TrainingError
 from raylm.runs.attempts import read_attempts
-from raylm.runs.checkpoints.layout import CheckpointMeta, list_checkpoint_folders, parse_checkpoint_step, read_meta
-from raylm.runs.control import REQUESTED, STOP_FILE, pause_at_step
-from raylm.runs.metrics import read_metrics, read_step_metrics
+from raylm.runs.control import REQUESTED, STOP_FILE
 from raylm.runs.run_dir import RunDir
 from raylm.runs.worker_log import set_up_worker_logging
 from raylm.trainer.job import Resources, WorkerResult
@@ -31,15 +28,16 @@ from raylm.training.launch.failures import describe_failure, find_non_retryable_
 from raylm.training.launch.startup import import_model_code
 from raylm.training.planning.hardware import Machines
 from raylm.training.result import write_end_event
-from raylm.training.run import launch
+from raylm.training.run import has_other_processes, launch
+from raylm.training.supervisor import open_supervisor
 from raylm.tuning.datasets import SweepData
 from raylm.tuning.resources import trains_in_actor
 from raylm.tuning.space import Settings
+from raylm.tuning.supervisor import TrialSupervisor
 from raylm.tuning.trial_configs import TrialConfigs
 from raylm.tuning.trials import Trial, TrialReport, read_trial
 from raylm.user_code.imports import forget_imported_files
 
-_POLL_S = 0.05
 _LOCK_TIMEOUT_S = 600.0
 """How long to wait for a lost or orphaned process to release a trial's run directory."""
 _TRAINING_THREAD = ThreadPoolExecutor(1, "raylm-trial")
@@ -137,8 +135,8 @@ class RunningTrial:
         self, trial: Trial, configs: TrialConfigs, data: SweepData, resources: Resources, machines: Machines
     ) -> None:
         self._trial = trial
-        self._step = trial.last.step
-        self._percent = 0.0
+        self._has_ended = False
+        self._stack = ExitStack()
         resume = "auto" if read_attempts(configs.trial_dir(trial.number)) else None
         config = configs.build(trial.number, {**trial.settings, "training.resume": resume})
         import_model_code(config, owns_process=True)
@@ -154,74 +152,54 @@ class RunningTrial:
             self._job = replace(
                 begin_attempt(run, self._data, layout, resources), is_trial=True, start_time=time.time()
             )
-            pause_at_step(run.dir.path, self._step + 1)
-            self._training = _TRAINING_THREAD.submit(self._train, run, machines, stack.pop_all())
+            in_process = trains_in_actor(self._job.config)
+            is_actor = has_other_processes(self._job, self._data, in_process=in_process)
+            self._supervisor = self._stack.enter_context(open_supervisor(TrialSupervisor, run.dir, is_actor=is_actor))
+            self._training = _TRAINING_THREAD.submit(self._train, run, machines, stack.pop_all(), in_process)
 
-    def _train(self, run: OpenRun, machines: Machines, run_lock: ExitStack) -> WorkerResult:
+    def _train(self, run: OpenRun, machines: Machines, run_lock: ExitStack, in_process: bool) -> WorkerResult:
         with run_lock:
-            result = launch(run, self._job, self._data, machines, in_process=trains_in_actor(self._job.config))
+            run_lock.callback(self._end)
+            result = launch(run, self._job, self._data, machines, self._supervisor, in_process=in_process)
             write_end_event(run.dir, result)
         return result
+
+    def _end(self) -> None:
+        self._has_ended = True
+        self._supervisor.end()
 
     def advance(self) -> None:
         """Trains until the next report or the end of the run, and updates the trial. Re-raises training errors."""
         started = time.monotonic()
         trial = self._trial
         metric = self._job.config.checkpoint.metric
-        run_dir = self._job.run_dir.path
-        scored = None
+        report = None
         result = None
-        while scored is None and result is None:
-            scored, result = self._wait_for_checkpoint()
-        if scored is not None:
-            value = scored.metric_value
-            assert value is not None  # the score comes from it
-            if not math.isfinite(value):
-                raise TrainingError(f"step {self._step}", f"{metric} is {value}.")
-            metrics = read_step_metrics(run_dir, self._step)
-            step_times = [line["train/step_s"] for line in read_metrics(run_dir) if "train/step_s" in line]
-            report = TrialReport(
-                step=self._step,
-                value=value,
-                progress=self._percent,
-                tokens=round(self._step * self._data.tokens_per_step),
+        while report is None and result is None:
+            report = self._supervisor.wait_for_report(trial.last.step)
+            if report is None and self._has_ended:
+                result = self._training.result()
+                report = result.last_report
+        if report and report.step > trial.last.step:
+            if not math.isfinite(report.value):
+                raise TrainingError(f"step {report.step}", f"{metric} is {report.value}.")
+            finite = {name: number for name, number in report.metrics.items() if math.isfinite(number)}
+            stored = TrialReport(
+                **asdict(replace(report, metrics=finite)),
+                tokens=round(report.step * self._data.tokens_per_step),
                 time_this_iter_s=time.monotonic() - started,
-                metrics={name: number for name, number in metrics.items() if math.isfinite(number)},
-                step_s=statistics.median(step_times) if step_times else None,
-                optimizer_bytes=scored.optimizer_bytes,
             )
-            trial.reports.append(report)
+            trial.reports.append(stored)
         if result and result.stopped != REQUESTED:
             if not trial.reports:
                 raise TrainingError(f"step {result.steps}", f"the trial ended before it reported {metric}.")
             trial.state = "finished"
             trial.reason = result.stopped or ""
 
-    def _wait_for_checkpoint(self) -> tuple[CheckpointMeta | None, WorkerResult | None]:
-        """Waits for a new checkpoint or the end of training. Returns the checkpoint's metadata (None unless it has a
-        score) and the run's result (None until training ends)."""
-        run = self._job.run_dir
-        pause_at_step(run.path, self._step + 1)
-        while True:
-            wait([self._training], _POLL_S)
-            result = self._training.result() if self._training.done() else None
-            for checkpoint in list_checkpoint_folders(run.checkpoints)[-1:]:
-                if parse_checkpoint_step(checkpoint) <= self._step:
-                    continue
-                meta = read_meta(checkpoint)
-                has_steps_left = self._data.order.has_step(meta.step, meta.epoch)
-                # Hold back the last report until the run ends, so that a scheduler can't stop a finished trial.
-                if result or has_steps_left:
-                    num_steps = max(self._job.num_steps, meta.step + 1) if has_steps_left else meta.step
-                    self._step = meta.step
-                    self._percent = 100 * meta.step / num_steps
-                    return (None if meta.score is None else meta), result
-            if result:
-                return None, result
-
     def stop(self) -> None:
-        """Stops training at its current checkpoint, or else after its current step."""
-        if not self._training.done():
-            (self._job.run_dir.path / STOP_FILE).touch()
-            wait([self._training])
-            (self._job.run_dir.path / STOP_FILE).unlink(missing_ok=True)
+        """Stops training at its report, or else after its current step, and ends the supervisor."""
+        with self._stack:
+            if not self._training.done():
+                self._supervisor.stop()
+                wait([self._training])
+                (self._job.run_dir.path / STOP_FILE).unlink(missing_ok=True)

@@ -197,6 +197,8 @@ class TrialConfigs:
             "cluster.cpus_per_worker": resources.cpus_per_worker or merged.cluster.cpus_per_worker or 1,
         }
         managed |= self.select_best_step(merged)
+        if merged.training.eval_on_start == "auto":  # every trial would score the same base model
+            managed["training.eval_on_start"] = False
         if self.metric.startswith("train/"):
             managed["metrics.log_interval_steps"] = 1
         placement = resources.model_dump(include=WORKER_PLACEMENT_KEYS, exclude_defaults=True)

@@ -29,7 +29,7 @@ _SIGNS = {"min": 1, "max": -1}
 
 @dataclass(frozen=True, slots=True)
 class TrialReport:
-    """A trial's metrics at a checkpoint.
+    """A trial's `ScoreReport`, as the sweep stores it.
 
     Attributes:
         value: The sweep's metric.

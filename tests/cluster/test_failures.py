@@ -1,15 +1,17 @@
 """A training on a cluster that loses a node's network, then gains a node. test_lost_tokens.py powers one off."""
 
-import json
+import shutil
 import time
 from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
-from raylm.runs.metrics import read_events, read_metrics
+from raylm.runs.events import read_events
+from raylm.runs.metrics import read_metrics
 from tests.cluster.hosts import Hosts
 from tests.cluster.support import SUBMIT, share_inputs, train_command
+from tests.support import rank_notes
 from tests.support.waiting import wait_until
 
 
@@ -28,6 +30,8 @@ def test_a_job_from_outside_survives_a_lost_node_and_grows_onto_a_new_one(
     run = four.shared / "run"
     command = train_command("/mnt/run", "cluster.num_workers=[1,2]", "checkpoint.interval_steps=10")
     command += ["training.max_steps=50000", "training.num_epochs=10000", "cluster.resize_interval_s=10"]
+    shutil.copy(rank_notes.__file__, four.shared)
+    command += ["training.callbacks=[/mnt/rank_notes.py:NoteProcess]", "cluster.stuck_timeout_s=90"]
     job = four.start("h4", *SUBMIT, *command)
 
     def wait_for(condition: Callable[[], bool], what: str) -> None:
@@ -46,13 +50,13 @@ def test_a_job_from_outside_survives_a_lost_node_and_grows_onto_a_new_one(
 
     wait_for_a_step_after(0)
     wait_until_two_workers_train()
-    lost = json.loads((run / "ranks" / "00001.json").read_text())["host"]
+    lost = rank_notes.read_process(run, 1)["host"]
     four.cut(lost)
     wait_for_a_step_after(time.time() + 5)
     assert count_workers() == 1
     four.add_node("h4", cpus=2)
     wait_until_two_workers_train()
-    # Without a network, the worker still sees the run directory, and has ended by itself.
+    # Without a network, the worker can't reach the supervisor, and ends by itself.
     wait_until(lambda: "ray::RayTrainWorker" not in four.run(lost, "ps", "ax")[1], "it has ended", timeout_s=120)
     (run / "stop").touch()
     output, _ = job.communicate(timeout=300)

@@ -85,7 +85,7 @@ def test_train_zero3_shards_a_model_across_two_hosts(hosts: Callable[..., Hosts]
     code, output = three.run("h1", *SUBMIT, *program, timeout_s=900)
     assert code == 0, output
     run = three.shared / "run"
-    assert {json.loads(file.read_text())["host"] for file in run.glob("ranks/*.json")} == {"h2", "h3"}
+    assert {file.stem for file in run.glob("hosts/*.json")} == {"h2", "h3"}
     assert json.loads((run / "data.json").read_text())["used"] == 340
     losses = [line["eval/loss"] for line in read_metrics(run) if "eval/loss" in line]
     assert losses[-1] < losses[0]

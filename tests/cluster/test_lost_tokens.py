@@ -7,7 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from raylm.runs.metrics import read_events, read_metrics
+from raylm.runs.events import read_events
+from raylm.runs.metrics import read_metrics
 from tests.cluster.hosts import ADDRESS, Hosts
 from tests.cluster.support import NO_DASHBOARD
 from tests.integration.window_support import read_steps, write_mix

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from raylm.errors import RunDirError
-from raylm.runs.metrics import read_events
+from raylm.runs.events import read_events
 from raylm.storage.files import get_user_cache, locate_user_cache
 from tests.cluster.hosts import Hosts
 from tests.support.conversations import write_conversations

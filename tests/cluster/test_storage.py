@@ -8,27 +8,12 @@ from pathlib import Path
 import pytest
 
 from raylm.runs.attempts import read_attempts
-from raylm.runs.checkpoints.layout import find_checkpoint, list_checkpoints, read_meta
-from raylm.runs.metrics import read_metrics
-from raylm.runs.row_log import read_trained_rows
-from raylm.runs.run_dir import RunDir
+from raylm.runs.checkpoints.layout import find_checkpoint
 from tests.cluster.hosts import Hosts
-from tests.cluster.support import ASK, NO_DASHBOARD, train_command
-from tests.support.conversations import PAIRS, write_conversations
+from tests.cluster.support import ASK, BUCKET, DOWNLOAD, start_bucket_cluster, summarize, train_command
 from tests.support.suites import skip_without_vllm
 from tests.support.tiny_model import build_tiny_model
-from tests.support.waiting import wait_until
 
-STORAGE = "http://10.77.0.1:5000"
-BUCKET = f"import boto3, pathlib; bucket = boto3.resource('s3', endpoint_url='{STORAGE}').Bucket('runs')\n"
-DOWNLOAD = """
-for entry in bucket.objects.all():
-    if not entry.key.endswith('/'):
-        path = pathlib.Path('/mnt/bucket', entry.key)
-        path.parent.mkdir(parents=True, exist_ok=True)
-        path.write_bytes(entry.get()['Body'].read())
-        print(entry.key, entry.e_tag, entry.last_modified)
-"""
 KILLER = """
 import itertools, os, pathlib, signal, time
 from raylm.runs.checkpoints import shard
@@ -70,30 +55,12 @@ SETTINGS = (
 )
 
 
-def summarize(run: Path) -> dict[str, object]:
-    metas = map(read_meta, list_checkpoints(run / "checkpoints"))
-    return {
-        "checkpoints": {meta.step: [file["header_sha256"] for file in meta.files.values()] for meta in metas},
-        "losses": [(line["step"], line.get("train/loss"), line.get("eval/loss")) for line in read_metrics(run)],
-        "rows": read_trained_rows(RunDir(run)).tobytes(),
-        "weights": (run / "export/model.safetensors").read_bytes(),
-    }
-
-
 @pytest.mark.slow
 @pytest.mark.timeout(1800)
 def test_a_run_survives_a_kill_during_an_upload(hosts: Callable[..., Hosts], tmp_path: Path) -> None:
     model = build_tiny_model(tmp_path / "model", hidden_size=128)
     two = hosts(2, shared_on="")
-    for host in ("h1", "h2"):
-        folder = two.folder / host / "mnt"
-        shutil.copytree(model, folder / "model")
-        write_conversations(folder / "data.json", PAIRS)
-        (folder / "killer.py").write_text(KILLER)
-    two.start("h1", "sh", "-c", "python -m moto.server -H 10.77.0.1 -p 5000 >/dev/null 2>&1")
-    wait_until(lambda: two.run("h1", "python", "-c", BUCKET + "bucket.create()")[0] == 0, "the bucket exists")
-    variables = {"AWS_ENDPOINT_URL": STORAGE, "HF_HOME": "/mnt/cache"}
-    two.start_ray(3, 2, options=NO_DASHBOARD, **variables)
+    variables = start_bucket_cluster(two, model, {"killer.py": KILLER})
     stored = two.folder / "h1/mnt/bucket"
 
     def call(*command: str, exit_code: int = 0) -> str:

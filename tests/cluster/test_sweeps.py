@@ -43,7 +43,8 @@ def test_a_trial_with_streamed_data_resumes_on_another_node(hosts: Callable[...,
     run = folder / "trials/0000"
     wait_until(lambda: driver.poll() is not None or len(read_metrics(run)) > 52, "it has reported", timeout_s=600)
     assert driver.poll() is None, driver.communicate()[0]
-    three.power_off(json.loads((run / "ranks/00000.json").read_text())["host"])
+    [host] = run.glob("hosts/*.json")
+    three.power_off(host.stem)
     output, _ = driver.communicate(timeout=600)
     assert [trial.state for trial in read_trials(folder).values()] == ["finished", "finished"], output
     assert "trial 0 was lost and is resuming from its checkpoint" in output

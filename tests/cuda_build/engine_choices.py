@@ -73,7 +73,7 @@ def roll_out(model: str, gpu_fraction: float, **engine: Any) -> Any:
         "rollout": rollout,
     }
     config = TrainConfig.model_validate({"model": {"path": model}, "training": {"method": "full"}, **sections})
-    actor = RolloutEngine(config, gpu_fraction=gpu_fraction, run_dir=Path(model))
+    actor = RolloutEngine(config, gpu_fraction=gpu_fraction, send=lambda event: None)
     return _intercept("vllm.AsyncLLMEngine.from_engine_args", lambda arguments: arguments, lambda: actor._engine)
 
 

@@ -25,7 +25,8 @@ import yaml
 from openai import OpenAI
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
-from raylm.runs.metrics import read_events, read_metrics
+from raylm.runs.events import read_events
+from raylm.runs.metrics import read_metrics
 from raylm.runs.row_log import get_row_numbers, read_trained_rows
 from raylm.runs.run_dir import RunDir
 from raylm.tuning.trials import read_trials

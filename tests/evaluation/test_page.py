@@ -19,7 +19,7 @@ from raylm.evaluation.verdicts import Verdict
 from raylm.models.files.export_record import RECORD_FILE, ExportRecord
 from raylm.models.resolved import Ancestor, ResolvedModel
 from raylm.reports.run_report import write_run_report
-from raylm.runs.metrics import read_start_time
+from raylm.runs.events import read_start_time
 from raylm.runs.run_dir import RunDir
 from raylm.ui.app import create_app
 from tests.reports.pages.parsing import Page

@@ -17,7 +17,7 @@ from raylm.evaluation.settings import add_run_defaults
 from raylm.exporting.checkpoint import record_settings
 from raylm.inference.backends.codec import TextCodec
 from raylm.inference.plan import locate_engine
-from raylm.runs.metrics import read_start_time
+from raylm.runs.events import read_start_time
 from raylm.runs.run_dir import MARKER
 from raylm.training.data.datasets import prepare_data
 from raylm.training.resolve import resolve

@@ -33,7 +33,9 @@ def test_the_sampler_has_the_positions_and_end_tokens_of_the_trainer(
     online = ["objective.name=grpo", "rollout.rewards=unused.py:reward", "rollout.max_tokens=80"]
     config = make_config(model, tmp_path / "run", *settings, *online, "model.attention=eager")
     prompt_ids = [5, 6, 7]
-    with closing(EnginePool(start_engines(config, use_gpu=False, gpu_fraction=1.0, run_dir=tmp_path))) as engines:
+    with closing(
+        EnginePool(start_engines(config, use_gpu=False, gpu_fraction=1.0, send=lambda event: None))
+    ) as engines:
         [(_, rollouts)] = engines.generate(weights, [RolloutRequest(Prompt(prompt_ids, "{}"), "key", 48)])
     sequences = [rollout.sequences[0] for rollout in rollouts]
     trainer = load_model(config.model, CPU).requires_grad_(False)

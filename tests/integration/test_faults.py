@@ -1,6 +1,5 @@
 """Failures of workers on Ray: the error is described, and the run ends with the same result as without a failure."""
 
-import json
 import os
 import signal
 import threading
@@ -15,10 +14,16 @@ from safetensors.torch import load_file
 
 import raylm
 from raylm.errors import CheckpointError
-from raylm.runs.metrics import read_events, read_metrics
+from raylm.runs.events import (
+    PhaseStart,
+    parse_event,
+    read_events,
+)
+from raylm.runs.metrics import read_metrics
 from tests.support import in_process
 from tests.support.conversations import PAIRS
 from tests.support.processes import command_line
+from tests.support.rank_notes import NOTE_PROCESS, read_process
 from tests.support.settings import PLAIN_FULL
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("ray_cluster")]
@@ -51,7 +56,7 @@ def _freeze_rank_1(run_dir: Path) -> list[int]:
     def send() -> None:
         while len(_losses(run_dir)) < 7:
             time.sleep(0.02)
-        process = psutil.Process(json.loads((run_dir / "ranks" / "00001.json").read_text())["pid"])
+        process = psutil.Process(read_process(run_dir, 1)["pid"])
         assert "RayTrainWorker" in command_line(process)
         os.kill(process.pid, signal.SIGSTOP)
         frozen.append(process.pid)
@@ -64,9 +69,10 @@ def test_a_frozen_rank_is_named_and_the_run_goes_on(settings: dict[str, Any], tm
     """SIGSTOP has the same effect as a device that hangs: the process exists, but does nothing."""
     whole = in_process.train(settings, {"run.output": str(tmp_path / "whole"), "cluster.num_workers": 1})
     frozen = _freeze_rank_1(tmp_path / "run")
-    raylm.train(settings, {"run.output": str(tmp_path / "run")})
+    raylm.train(settings, {"run.output": str(tmp_path / "run"), "training.callbacks": [NOTE_PROCESS]})
     restarts = [event for event in read_events(tmp_path / "run") if event["phase"] == "restarting the workers"]
-    assert f"rank 1 (process {frozen[0]} on " in restarts[0]["warning"]
+    lost = next(event["warning"] for event in restarts if "The workers were lost" in event.get("warning", ""))
+    assert f"rank 1 (process {frozen[0]} on " in lost
     np.testing.assert_allclose(_losses(tmp_path / "run"), _losses(Path(whole.run_dir)), rtol=1e-4)
     assert not psutil.pid_exists(frozen[0]), "nothing stays behind"
 
@@ -85,5 +91,5 @@ def test_an_error_of_one_rank_ends_all_ranks(settings: dict[str, Any], tmp_path:
     with pytest.raises(CheckpointError, match=r"state-00000-of-00001\.safetensors is damaged"):
         raylm.train(settings, {**run, "training.max_steps": 2, "training.resume": "auto"})
     groups = [event for event in read_events(tmp_path / "run") if event["phase"] == "loading the model"]
-    groups = [event for event in groups if event.keys() == {"phase", "time"}]  # the others are messages
+    groups = [event for event in groups if isinstance(parse_event(event), PhaseStart)]  # the others are messages
     assert len(groups) == 2, "the error is not retried"

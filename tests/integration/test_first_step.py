@@ -13,7 +13,8 @@ import raylm
 from raylm.cli.entry import main, parse
 from raylm.cli.training import _suggest_command
 from raylm.errors import FirstStepError
-from raylm.runs.metrics import Phase, read_events, read_latest_metrics
+from raylm.runs.events import Phase, read_events
+from raylm.runs.metrics import read_latest_metrics
 from raylm.runs.run_dir import RunDir
 from raylm.trainer import loop
 from raylm.trainer.first_collective import run_first_collective

@@ -171,7 +171,7 @@ def test_an_engine_that_does_not_fit_fails_with_an_error_that_restarts_nothing(
     settings: dict[str, Any], tmp_path: Path
 ) -> None:
     config = load_config(TrainConfig, settings, ["rollout.engine.num_gpu_blocks_override=2"])
-    engines = EnginePool(start_engines(config, use_gpu=False, gpu_fraction=1.0, run_dir=tmp_path))
+    engines = EnginePool(start_engines(config, use_gpu=False, gpu_fraction=1.0, send=lambda event: None))
     with closing(engines), pytest.raises(ModelError) as raised:
         engines.start()
     assert raised.value.where == "rollout.engine"
@@ -187,7 +187,7 @@ def test_an_engine_gets_new_weights_during_a_completion_sleeps_and_is_replaced(
 
     run_in_process(make_config(Path(settings["model.path"]), tmp_path / "run", "training.max_steps=1"), Rows())
     config = load_config(TrainConfig, settings, {"rollout.max_tokens": 200, "data.max_seq_len": 256})
-    (engine,) = start_engines(config, use_gpu=False, gpu_fraction=1.0, run_dir=tmp_path)
+    (engine,) = start_engines(config, use_gpu=False, gpu_fraction=1.0, send=lambda event: None)
     first = PolicyWeights(0, tmp_path / "run/checkpoints/step-00000001")
     ray.get(engine.load.remote(first))
     answering = engine.generate.remote(first, RolloutRequest(Prompt([5, 6, 7], "{}"), "key", 64))

@@ -15,7 +15,7 @@ from raylm.errors import KernelError
 from raylm.models.experts import quantized
 from raylm.models.tokenizer import load_tokenizer
 from raylm.runs.checkpoints.layout import find_checkpoint
-from raylm.runs.metrics import read_events
+from raylm.runs.events import read_events
 from raylm.runs.run_dir import RunDir
 from raylm.trainer.host_memory import RankMemory, choose_experts_folder
 from raylm.trainer.job import WorkerJob

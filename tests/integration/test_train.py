@@ -18,14 +18,16 @@ import torch
 
 import raylm
 from raylm.errors import CheckpointError, ClusterError, DataError, ModelError, RaylmError
-from raylm.runs.metrics import read_events, read_metrics
+from raylm.runs.events import read_events
+from raylm.runs.metrics import read_metrics
 from raylm.runs.run_dir import delete_run
-from raylm.training.callbacks import Callback, Run
+from raylm.training.callbacks import Callback, Run, StepResult
 from tests.support import in_process
 from tests.support.conversations import PAIRS, write_conversations
 from tests.support.processes import command_line
 from tests.support.settings import PLAIN_FULL
 from tests.support.tiny_model import build_tiny_model
+from tests.support.waiting import wait_until
 from tests.trainer.support import read_checkpoint
 
 pytestmark = pytest.mark.usefixtures("ray_cluster")
@@ -108,15 +110,30 @@ class CountRanks(Callback):
         run.log({"my/ranks": run.strategy.world_size})
 
 
+class StopAfterOneStep(Callback):
+    def after_step(self, run: Run, result: StepResult) -> None:
+        run.stop("to be resumed")
+
+
+class WaitToBeKilled(Callback):
+    def start(self, run: Run) -> None:
+        self.is_doomed = run.step == 1
+
+    def before_step(self, run: Run) -> None:
+        if self.is_doomed and run.step == 7:
+            time.sleep(600)
+
+
 def test_two_workers_of_which_one_is_killed_equal_one(watched: dict[str, Any], one: Any, tmp_path: Path) -> None:
-    """Ray Train starts both again, and they resume from the newest complete checkpoint. The ranks have
-    different numbers of labels. Two workers evaluate seven rows, each once."""
+    """Ray Train starts both again, from the newest complete checkpoint rather than the one that the run resumed from.
+    The ranks have different numbers of labels. Two workers evaluate seven rows, each once."""
     run = tmp_path / "two"
+    settings = {"run.output": str(run), "training.resume": "auto"}
+    in_process.train(watched, {**settings, "export.enabled": False}, callbacks=[StopAfterOneStep()])
     killed: list[int] = []
 
     def kill_once() -> None:
-        while len(_losses(run)) < 7:
-            time.sleep(0.02)
+        wait_until(lambda: len(_losses(run)) == 7 and any((run / "checkpoints").glob("step-*6")), "step 7")
         for process in psutil.Process().children(recursive=True):
             if not killed and "RayTrainWorker" in command_line(process):
                 os.kill(process.pid, signal.SIGKILL)
@@ -124,13 +141,16 @@ def test_two_workers_of_which_one_is_killed_equal_one(watched: dict[str, Any], o
 
     thread = threading.Thread(target=kill_once, daemon=True)
     thread.start()
-    two = raylm.train(watched, {"run.output": str(run), "cluster.num_workers": 2}, callbacks=[CountRanks()])
+    two = raylm.train(watched, {**settings, "cluster.num_workers": 2}, callbacks=[CountRanks(), WaitToBeKilled()])
     thread.join(timeout=10)
     assert killed
+    assert [event["step"] for event in read_events(run) if "workers" in event] == [0, 1, 6]
     assert two.metrics["my/ranks"] == 2
     np.testing.assert_allclose(_losses(run), _losses(one.run_dir), rtol=1e-5)
     assert len(_losses(run)) == one.steps
-    [lost] = [event["warning"] for event in read_events(run) if event["phase"] == "restarting the workers"]
+    warnings = [event for event in read_events(run) if "The workers were lost" in event.get("warning", "")]
+    assert [event["phase"] for event in warnings] == ["restarting the workers"]
+    lost = warnings[0]["warning"]
     assert "host memory" in lost or "unavailable" in lost  # a busy Ray may not have confirmed the death yet
     for key in ("eval/loss", "eval/loss_tokens"):
         assert two.metrics[key] == pytest.approx(one.metrics[key], rel=1e-5)

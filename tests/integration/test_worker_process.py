@@ -12,7 +12,7 @@ import pytest
 import torch
 
 import raylm
-from raylm.runs.metrics import read_events
+from raylm.runs.events import read_events
 from raylm.training.callbacks import Callback, Run, StepResult
 from tests.support.conversations import PAIRS
 from tests.support.notebook import run_cells

@@ -8,18 +8,17 @@ import numpy as np
 import pytest
 
 from raylm.reports.curves import Series, build_panels, read_series
-from raylm.runs.metrics import MetricsWriter, read_metrics
+from raylm.runs.metrics import read_metrics
+from tests.support.history import write_metrics
 
 ONE_POINT = Series(np.array([1]), np.array([1.0]))
 
 
 def test_series_have_the_values_of_the_lines(tmp_path: Path) -> None:
     """With more lines than Arrow reads in one block, and a metric and a fraction that first occur in a later one."""
-    writer = MetricsWriter(tmp_path, start_step=0)
     for step in range(1, 20_001):
-        writer.write(step, {"train/loss": {5: math.nan, 6: math.inf}.get(step, 1 / step), "count": step})
-    writer.write(20_000, {"eval/loss": 2, "count": 0.5})
-    writer.close()
+        write_metrics(tmp_path, step, {"train/loss": {5: math.nan, 6: math.inf}.get(step, 1 / step), "count": step})
+    write_metrics(tmp_path, 20_000, {"eval/loss": 2, "count": 0.5})
     with (tmp_path / "metrics.jsonl").open("a") as file:
         file.write('{"step": 20001, "train/lo')
     series = read_series(tmp_path)

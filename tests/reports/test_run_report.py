@@ -18,7 +18,12 @@ from raylm.reports.run_report import (
 )
 from raylm.runs.checkpoints.layout import list_checkpoints, read_meta
 from raylm.runs.environment import describe_host
-from raylm.runs.metrics import EventsWriter, read_metrics
+from raylm.runs.events import (
+    Phase,
+    PhaseStart,
+    append_event,
+)
+from raylm.runs.metrics import read_metrics
 from tests.reports.pages.parsing import Page
 from tests.trainer.support import Rows, make_config, make_plan, run_in_process
 
@@ -44,7 +49,7 @@ def finished(tiny_model_dir: Path, tmp_path: Path) -> Path:
         "metrics.tags=['<b>bold</b>']",
     )
     run_dir.mkdir()
-    EventsWriter(run_dir).write("starting")
+    append_event(run_dir, PhaseStart(Phase.STARTING))
     (run_dir / ".raylm-run").touch()
     (run_dir / "config.yaml").write_text(dump_yaml(config))
     plan = make_plan(config, rows)
@@ -64,7 +69,7 @@ def finished(tiny_model_dir: Path, tmp_path: Path) -> Path:
         "num_steps": plan.num_steps,
     }
     (run_dir / "data.json").write_text(json.dumps(counts))
-    EventsWriter(run_dir).write("done")
+    append_event(run_dir, PhaseStart(Phase.DONE))
     return run_dir
 
 
@@ -118,8 +123,7 @@ def test_a_run_that_died_is_reported_as_far_as_it_got(tmp_path: Path) -> None:
     page = Page(write_run_report(tmp_path).read_text())
     assert "interrupted last phase: starting" in read_words(page)
     assert "Run a <name>" in page.text
-    events = EventsWriter(tmp_path)
-    events.write("tokenizing")
+    append_event(tmp_path, PhaseStart(Phase.TOKENIZING))
     (tmp_path / "metrics.jsonl").write_text('{"step": 1, "train/loss": 2.0}\n{"step": 2, "tra')
     page = Page(write_run_report(tmp_path).read_text())
     assert "interrupted last phase: tokenizing" in read_words(page)

@@ -51,7 +51,8 @@ DATA_STAGES = [
     ("inspection",),
 ]
 TRAINER_STAGES = [
-    ("__init__", "job", "first_collective", "model_files"),
+    ("__init__", "supervisor", "first_collective", "model_files"),
+    ("job", "channel"),
     ("host_memory", "strategies"),
     ("step", "micro_batches"),
     ("callbacks",),
@@ -59,7 +60,7 @@ TRAINER_STAGES = [
     ("main",),
 ]
 TRAINING_STAGES = [
-    ("__init__", "callbacks"),
+    ("__init__", "callbacks", "supervisor"),
     ("launch",),
     ("resume",),
     ("checks",),
@@ -136,6 +137,13 @@ def test_the_trainer_cannot_import_the_driver() -> None:
     source = "import raylm.training.data.steps, raylm.trainer.job, raylm.trainer.loop"
     expected = ["raylm/trainer/loop.py", "raylm/training/data/steps.py"]
     assert find_violations(Path("raylm/trainer/step.py"), source) == expected
+
+
+def test_the_trainer_leaves_the_runs_history_to_the_supervisor() -> None:
+    file_access = re.compile(r"raylm\.runs\..*\.(append_\w+|read_(events|jsonl|metrics)|upload_\w+|write_\w+|\w+_FILE)")
+    for path in FILES:
+        if path.parts[1] == "trainer":
+            assert not list(filter(file_access.fullmatch, read_imports((ROOT / path).read_text()))), path
 
 
 def test_modules_in_strings_exist() -> None:

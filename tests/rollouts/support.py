@@ -13,7 +13,7 @@ class LocalScorers:
     """Stands in for ScorerPool."""
 
     def __init__(
-        self, source: RewardConfig, timeout_s: float, markers: Sequence[ReasoningMarkers], run_dir: object
+        self, source: RewardConfig, timeout_s: float, markers: Sequence[ReasoningMarkers], send: object
     ) -> None:
         self._scorer = FunctionScorer(source.path, markers)
 

@@ -71,7 +71,7 @@ def test_a_bf16_engine_samples_from_each_version_of_the_adapter(tmp_path: Path) 
     config = make_config(base, tmp_path / "run", *ONLINE, "rollout.engine.dtype=bfloat16")
     request = RolloutRequest(Prompt(list(range(5, 39)), "{}"), "key", 8)
 
-    [actor] = start_engines(config, use_gpu=False, gpu_fraction=1.0, run_dir=tmp_path)
+    [actor] = start_engines(config, use_gpu=False, gpu_fraction=1.0, send=lambda event: None)
     with closing(EnginePool([actor])) as engines:
         assert engines.start() == torch.bfloat16
         for weights, other in ((first, second), (second, first)):

@@ -5,6 +5,7 @@ import json
 import shutil
 from collections.abc import Callable
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -40,6 +41,12 @@ from raylm.rollouts.groups import RolloutGroup
 from raylm.rollouts.rewards import CombinedRewards
 from raylm.runs.attempts import append_attempt
 from raylm.runs.checkpoints.layout import find_newest_checkpoint, read_meta
+from raylm.runs.events import (
+    Send,
+    append_event,
+    parse_event,
+    read_events,
+)
 from raylm.runs.metrics import list_run_metrics, read_metrics
 from raylm.runs.run_dir import RunDir
 from raylm.runs.worker_log import WorkerLog, log_actor_to_events
@@ -47,6 +54,7 @@ from raylm.trainer.job import WorkerJob
 from raylm.trainer.main import train_worker
 from raylm.training.data.steps import choose_steps, plan_order
 from tests.data.support import open_train
+from tests.support.history import connect
 from tests.support.worker_data import GivenData
 from tests.trainer.support import CPU, make_attempt, make_config
 
@@ -194,12 +202,13 @@ def test_a_further_process_that_cannot_be_loaded_costs_no_rollouts(tmp_path: Pat
 
 def test_a_sources_warnings_and_prints_reach_the_driver(functions: Path, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level("INFO", "raylm")
-    with closing(CombinedRewards(RolloutConfig(rewards=f"{functions}:warns"), run_dir=functions.parent)) as rewards:
+    send = partial(append_event, functions.parent)
+    with closing(CombinedRewards(RolloutConfig(rewards=f"{functions}:warns"), send=send)) as rewards:
         rewards.score([RolloutGroup(ROW, ["a"])])
     event = json.loads(functions.with_name("events.jsonl").read_text())
     log = WorkerLog()
-    log.show(event)
-    log.show({**event, "process": "another one"})
+    log.show(parse_event(event))
+    log.show(parse_event({**event, "process": "another one"}))
     assert caplog.messages == ["got ['a']", f"{functions}:warns: a weight is unused"]
 
 
@@ -251,7 +260,8 @@ def make_collector(config: TrainConfig) -> tuple[RolloutCollector, Any]:
     engine = Engine()
     Path(config.run.output).mkdir(exist_ok=True)
     steps = StepReader(table, plan_order(choose_steps(config, table), table))
-    return RolloutCollector(config, Path(config.run.output), steps, [engine], table), engine
+    send = partial(append_event, Path(config.run.output))
+    return RolloutCollector(config, send, steps, [engine], table), engine
 
 
 def test_a_generation_batch_has_the_rollouts_and_their_rewards(
@@ -268,7 +278,7 @@ def train(config: TrainConfig, collector: RolloutCollector) -> list[dict[str, An
     """Trains for two steps from the newest checkpoint, as `training.resume=auto` does. Returns the metrics."""
     run = RunDir(Path(config.run.output))
     job = WorkerJob(config, run, 2, (4,), find_newest_checkpoint(run.checkpoints))
-    assert train_worker(job, GivenData(rollouts=lambda: collector), CPU, rank=0, world_size=1).steps == 2
+    assert train_worker(job, GivenData(rollouts=lambda: collector), CPU, connect(job.run_dir), world_size=1).steps == 2
     return read_metrics(run.path)
 
 
@@ -448,8 +458,8 @@ def test_a_lost_engine_is_replaced(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     class Engine(RolloutEngine):
-        def __init__(self, config: TrainConfig, *, gpu_fraction: float | None, run_dir: Path) -> None:
-            log_actor_to_events(run_dir, "engine")
+        def __init__(self, config: TrainConfig, *, gpu_fraction: float | None, send: Send) -> None:
+            log_actor_to_events(send, "engine")
             self._engine = SimpleNamespace(errored=True)
             self._runner = None
 
@@ -466,13 +476,13 @@ def test_a_lost_engine_is_replaced(
     monkeypatch.delattr(RolloutEngine, "_engine")
     monkeypatch.setattr("raylm.rollouts.engine.RolloutEngine", Engine)
     config = online_config(tiny_model_dir, tmp_path, functions)
-    engines = EnginePool(start_engines(config, use_gpu=False, gpu_fraction=1.0, run_dir=tmp_path))
+    engines = EnginePool(start_engines(config, use_gpu=False, gpu_fraction=1.0, send=partial(append_event, tmp_path)))
     requests = [RolloutRequest(Prompt([], ""), key, 1) for key in ("a", "b")]
     assert sorted(rollout.text for _, (rollout,) in engines.generate(PolicyWeights(0, tmp_path), requests)) == [
         "a",
         "b",
     ]
     engines.close()
-    WorkerLog().show(json.loads((tmp_path / "events.jsonl").read_text().splitlines()[0]))
+    WorkerLog().show(parse_event(read_events(tmp_path)[0]))
     assert "engine: the vLLM engine died" in caplog.text
     assert "the process of the engine has ended" in caplog.text

@@ -15,6 +15,7 @@ from raylm.training.data.datasets import prepare_data
 from raylm.training.resolve import resolve
 from tests.data.support import write_rows
 from tests.rollouts.support import LocalScorers
+from tests.support.history import discard
 from tests.trainer.support import make_config
 
 FUNCTIONS = """
@@ -73,7 +74,7 @@ def start(tiny_model_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
         settings += [f"rollout.rewards={tmp_path}/graders.py:{function}", "num_generations=3", "rollout.max_tokens=3"]
         config = make_config(tiny_model_dir, tmp_path, *settings, "global_batch_size=2", *overrides)
         data = prepare_data(resolve(config), tmp_path, tmp_path / "scratch")
-        return RolloutCollector(config, tmp_path, StepReader(data.table, data.order), [], data.prompts), engines
+        return RolloutCollector(config, discard, StepReader(data.table, data.order), [], data.prompts), engines
 
     return start_collector
 

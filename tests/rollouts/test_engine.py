@@ -10,6 +10,7 @@ import pytest
 
 from raylm.config.train import TrainConfig
 from raylm.rollouts.engine import Prompt, RolloutEngine, RolloutRequest, assign_requests
+from tests.support.history import discard
 from tests.trainer.support import make_config
 
 
@@ -33,7 +34,7 @@ ONLINE = ("objective.name=grpo", "rollout.rewards=r.py:f", "rollout.max_tokens=9
 def make_engine(config: TrainConfig) -> RolloutEngine:
     """Returns an engine with half a GPU. vLLM isn't started."""
     with mock.patch("raylm.rollouts.engine.log_actor_to_events"):
-        return RolloutEngine(config, gpu_fraction=0.5, run_dir=Path(config.run.output))
+        return RolloutEngine(config, gpu_fraction=0.5, send=discard)
 
 
 @pytest.mark.parametrize(("max_staleness", "sleeps"), [(0, True), (1, False)])

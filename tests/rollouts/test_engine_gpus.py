@@ -6,7 +6,7 @@ import sys
 import pytest
 
 PROGRAM = """
-import os, pathlib, ray
+import os, ray
 from raylm.cluster.placement import locate_own_gpu
 from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
@@ -28,7 +28,7 @@ first, second = ray.get([worker.read_devices.remote() for worker in workers])
 for count, shared, expected in [("auto", gpus, [first, second]), (1, gpus[::-1], [second]), ("auto", [], ["2"])]:
     settings = ["model=m", "data=d", "objective=grpo", "rewards=r.py:f", f"num_engines={count}"]
     config = load_config(TrainConfig, None, settings)
-    engines = engine.start_engines(config, use_gpu=True, gpu_fraction=1, run_dir=pathlib.Path(), worker_gpus=shared)
+    engines = engine.start_engines(config, use_gpu=True, gpu_fraction=1, send=print, worker_gpus=shared)
     assert ray.get([actor.read_devices.remote() for actor in engines]) == expected
 """
 

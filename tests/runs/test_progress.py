@@ -2,17 +2,32 @@ import json
 import logging
 import re
 import time
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
-from raylm.runs.metrics import MetricsWriter, describe_phase, read_events, read_metrics, read_metrics_dataframe
+from raylm.runs.events import (
+    ExportProgress,
+    Message,
+    Phase,
+    PhaseStart,
+    TrainingStart,
+    append_event,
+    describe_phase,
+    parse_event,
+    read_events,
+)
+from raylm.runs.metrics import read_metrics, read_metrics_dataframe
 from raylm.runs.progress import ProgressLines, RunProgress, show_phases, show_progress, watch_run
+from raylm.runs.run_dir import RunDir
 from raylm.runs.worker_log import WorkerLog, log_to_events
+from raylm.training.supervisor import RunSupervisor
 from raylm.utils.activity import report_activity, track
 from raylm.utils.display import ProgressLine, details
+from tests.support.history import write_end, write_metrics
 from tests.support.terminal import Terminal, check_log_stands_above
 
 STEP = {"train/loss": 1.8734, "train/step_s": 2.0}
@@ -31,11 +46,15 @@ def write_lines(path: Path, *lines: dict[str, Any]) -> None:
         file.writelines(json.dumps(line) + "\n" for line in lines)
 
 
+def start_training(run_dir: Path, *, step: int, num_steps: int) -> None:
+    append_event(run_dir, TrainingStart(Phase.TRAINING, step=step, num_steps=num_steps, precision="fp32", workers=1))
+
+
 @pytest.mark.usefixtures("instant")
 def test_a_terminal_shows_step_loss_and_time_left_in_one_line(tmp_path: Path) -> None:
     terminal = Terminal()
     with watch_run(tmp_path, terminal):
-        write_lines(tmp_path / "events.jsonl", {"phase": "training", "step": 0, "num_steps": 8, "workers": 1})
+        start_training(tmp_path, step=0, num_steps=8)
         write_lines(tmp_path / "metrics.jsonl", {"step": 3, **STEP, "train/tokens_per_second": 12345.6})
     assert re.fullmatch(r"step 3/8 ━{7}\S? +0:10 left loss 1.873  12,346 tokens/s *", terminal.read_screen()[-1])
 
@@ -57,12 +76,12 @@ def test_after_the_last_step_the_line_names_the_phase_and_then_the_model(
 ) -> None:
     caplog.set_level(logging.INFO, "raylm.runs.progress")
     with (tmp_path / "out.txt").open("w") as stream, watch_run(tmp_path, stream):
-        write_lines(tmp_path / "events.jsonl", {"phase": "training", "step": 0, "num_steps": 4, "workers": 1})
+        start_training(tmp_path, step=0, num_steps=4)
         write_lines(tmp_path / "metrics.jsonl", {"step": 4, **STEP})
-        write_lines(tmp_path / "events.jsonl", {"phase": "sending metrics to trackers"})
+        append_event(tmp_path, PhaseStart("sending metrics to trackers"))
         while len(caplog.messages) < 2:
             time.sleep(0.05)
-        write_lines(tmp_path / "events.jsonl", {"phase": "done", "model": f"{Path.cwd()}/runs/a/export"})
+        write_end(tmp_path, f"{Path.cwd()}/runs/a/export")
     _, first, last = caplog.messages
     assert re.fullmatch(r"sending metrics to trackers  0:0\d elapsed", first)
     assert re.fullmatch(r"done  0:0\d elapsed  model: runs/a/export", last)
@@ -82,7 +101,7 @@ def test_each_tenth_of_a_run_leaves_a_line_with_its_mean_loss(
 ) -> None:
     caplog.set_level(logging.INFO, "raylm.runs.progress")
     with watch_run(tmp_path, Terminal()):
-        write_lines(tmp_path / "events.jsonl", {"phase": "training", "step": first_step, "num_steps": 40, "workers": 1})
+        start_training(tmp_path, step=first_step, num_steps=40)
         steps = range(interval, 41, interval)
         write_lines(tmp_path / "metrics.jsonl", *({"step": step, **STEP, "train/loss": step} for step in steps))
     for message, (step, loss) in zip(caplog.messages, expected, strict=True):
@@ -91,11 +110,11 @@ def test_each_tenth_of_a_run_leaves_a_line_with_its_mean_loss(
 
 def test_details_only_go_to_the_log_of_a_run(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO, "raylm")
-    with log_to_events(tmp_path, rank=0, is_driver=True):
+    with log_to_events(partial(append_event, tmp_path), rank=0, is_driver=True):
         details.info("in a run")
     details.info("outside")
     (event,) = read_events(tmp_path)
-    WorkerLog().show({**event, "process": "a worker"})
+    WorkerLog().show(parse_event({**event, "process": "a worker"}))
     assert event["info"] == "in a run"
     assert caplog.messages == ["outside"]
 
@@ -104,9 +123,10 @@ def test_details_only_go_to_the_log_of_a_run(tmp_path: Path, caplog: pytest.LogC
 def test_the_export_has_a_progress_bar(tmp_path: Path) -> None:
     terminal = Terminal()
     with watch_run(tmp_path, terminal):
-        write_lines(tmp_path / "events.jsonl", {"phase": "training", "step": 0, "num_steps": 4, "workers": 1})
+        start_training(tmp_path, step=0, num_steps=4)
         write_lines(tmp_path / "metrics.jsonl", {"step": 4, **STEP})
-        write_lines(tmp_path / "events.jsonl", {"phase": "exporting"}, {"export_percent": 40})
+        append_event(tmp_path, PhaseStart(Phase.EXPORTING))
+        append_event(tmp_path, ExportProgress(40))
     assert terminal.read_screen()[-1].startswith(f"exporting 40% {'━' * 8} ")
 
 
@@ -115,12 +135,12 @@ def test_a_log_gets_evaluations_as_they_come_and_the_last_step(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.INFO, "raylm.runs.progress")
-    write_lines(tmp_path / "events.jsonl", {"phase": "an older run"})
+    append_event(tmp_path, PhaseStart("an older run"))
     with (tmp_path / "out.txt").open("w") as stream, watch_run(tmp_path, stream):
-        write_lines(tmp_path / "events.jsonl", {"phase": "training", "step": 0, "num_steps": 4, "workers": 1})
+        start_training(tmp_path, step=0, num_steps=4)
         evaluation = {"step": 2, "eval/loss": 1.5, "eval/perplexity": 4.481689}
         write_lines(tmp_path / "metrics.jsonl", {"step": 2, **STEP}, evaluation, {"step": 4, **STEP})
-        write_lines(tmp_path / "events.jsonl", {"phase": "saving", "step": 4, "num_steps": 4})
+        append_event(tmp_path, PhaseStart(Phase.SAVING, step=4, num_steps=4))
         with (tmp_path / "metrics.jsonl").open("a") as file:
             file.write('{"step": 5, "tra')
     assert caplog.messages == [
@@ -135,8 +155,9 @@ def test_a_log_gets_evaluations_as_they_come_and_the_last_step(
 def test_a_log_has_rewards_and_lost_workers(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO, "raylm.runs.progress")
     with (tmp_path / "out.txt").open("w") as stream, watch_run(tmp_path, stream):
-        write_lines(tmp_path / "events.jsonl", {"phase": "training", "step": 0, "num_steps": 4, "workers": 1})
-        write_lines(tmp_path / "events.jsonl", {"phase": "restarting the workers", "warning": "rank 0: out of memory"})
+        start_training(tmp_path, step=0, num_steps=4)
+        append_event(tmp_path, PhaseStart(Phase.RESTARTING_WORKERS))
+        append_event(tmp_path, Message(warning="rank 0: out of memory"))
         write_lines(tmp_path / "metrics.jsonl", {"step": 1, "train/reward": 0.25}, {"step": 2, **STEP})
         write_lines(tmp_path / "metrics.jsonl", {"step": 2, "eval/loss": -0.5, "eval/reward": 0.5})
     assert caplog.messages[:3] == [
@@ -150,7 +171,7 @@ def test_a_log_has_a_line_for_each_phase(tmp_path: Path, caplog: pytest.LogCaptu
     caplog.set_level(logging.INFO, "raylm.runs.progress")
     with (tmp_path / "out.txt").open("w") as stream, watch_run(tmp_path, stream):
         for phase in ("starting Ray", "loading the model"):
-            write_lines(tmp_path / "events.jsonl", {"phase": phase})
+            append_event(tmp_path, PhaseStart(phase))
             while not any(phase in message for message in caplog.messages):
                 time.sleep(0.05)
     phases = dict.fromkeys(message.partition("  ")[0] for message in caplog.messages)
@@ -194,7 +215,7 @@ def test_a_resumed_run_shows_its_own_steps_only(tmp_path: Path, caplog: pytest.L
     """metrics.jsonl is written again, with the lines of earlier sessions."""
     caplog.set_level(logging.INFO, "raylm.runs.progress")
     with (tmp_path / "out.txt").open("w") as stream, watch_run(tmp_path, stream):
-        write_lines(tmp_path / "events.jsonl", {"phase": "training", "step": 4, "num_steps": 6, "workers": 1})
+        start_training(tmp_path, step=4, num_steps=6)
         former = [{"step": 4, **STEP}, {"step": 4, "eval/loss": 1.5, "eval/perplexity": 4.5}]
         write_lines(tmp_path / "metrics.jsonl", *former)
     assert caplog.messages == ["training  0:00 elapsed"]
@@ -222,34 +243,29 @@ def test_a_bar_leaves_redirected_output_alone(capsys: pytest.CaptureFixture[str]
 
 
 def test_a_resumed_run_writes_each_step_once(tmp_path: Path) -> None:
-    writer = MetricsWriter(tmp_path, start_step=0)
     for step in (1, 2, 3):
-        writer.write(step, {"train/loss": float(step)})
-    writer.close()
+        write_metrics(tmp_path, step, {"train/loss": float(step)})
     with (tmp_path / "metrics.jsonl").open("a") as file:
         file.write('{"step": 4, "tra')  # killed in the middle of a line
-    writer = MetricsWriter(tmp_path, start_step=2)
-    writer.write(3, {"train/loss": 30.0})
-    writer.close()
+    RunSupervisor(RunDir(tmp_path)).begin_group(2, attempt=1)
+    write_metrics(tmp_path, 3, {"train/loss": 30.0})
     assert [(line["step"], line["train/loss"]) for line in read_metrics(tmp_path)] == [(1, 1.0), (2, 2.0), (3, 30.0)]
 
 
 def test_the_table_has_one_row_for_each_logged_step(tmp_path: Path) -> None:
     assert list(read_metrics_dataframe(tmp_path).columns) == ["step", "time"]
-    writer = MetricsWriter(tmp_path, start_step=0)
-    writer.write(0, {"eval/loss": 4.0})
-    writer.write(2, {"train/loss": 3.0})
-    writer.write(2, {"eval/loss": 2.5})
-    writer.write(4, {"train/loss": 2.0})
-    writer.close()
+    write_metrics(tmp_path, 0, {"eval/loss": 4.0})
+    write_metrics(tmp_path, 2, {"train/loss": 3.0})
+    write_metrics(tmp_path, 2, {"eval/loss": 2.5})
+    write_metrics(tmp_path, 4, {"train/loss": 2.0})
     table = read_metrics_dataframe(tmp_path).drop(columns="time").fillna(-1)
     assert table.to_dict("list") == {"step": [0, 2, 4], "eval/loss": [4.0, 2.5, -1], "train/loss": [-1, 3.0, 2.0]}
 
 
 def test_an_activity_is_shown_until_it_ends_and_leaves_no_history(tmp_path: Path) -> None:
     progress = RunProgress(tmp_path)
-    write_lines(tmp_path / "events.jsonl", {"phase": "loading the model"})
-    with log_to_events(tmp_path, rank=0, is_driver=True):
+    append_event(tmp_path, PhaseStart("loading the model"))
+    with log_to_events(partial(append_event, tmp_path), rank=0, is_driver=True):
         for expected in track(["quantizing 0%", "quantizing 50%"], "quantizing"):
             assert progress.read_lines().lines[0].label.startswith(expected)
             assert list(map(describe_phase, read_events(tmp_path))) == ["loading the model", expected]
@@ -260,7 +276,7 @@ def test_an_activity_is_shown_until_it_ends_and_leaves_no_history(tmp_path: Path
 def test_a_slow_first_step_is_logged_once_and_has_a_speed(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO, "raylm.runs.progress")
     progress = RunProgress(tmp_path)
-    write_lines(tmp_path / "events.jsonl", {"phase": "training", "step": 0, "num_steps": 2, "workers": 1})
+    start_training(tmp_path, step=0, num_steps=2)
     write_lines(tmp_path / "metrics.jsonl", {"step": 1, **STEP, "train/tokens_per_second": 0.333})
     pending = [progress.read_lines()]
     line = "step 1/2  loss 1.873  0.33 tokens/s  0:02 left"

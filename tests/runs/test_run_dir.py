@@ -10,8 +10,10 @@ import pytest
 from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.errors import RunDirError
-from raylm.runs.control import STOP_FILE, find_stop_reason, is_paused, pause_at_step
+from raylm.runs.control import STOP_FILE
 from raylm.runs.run_dir import RunDir, begin_run, locate_run_dir, open_run_dir
+from raylm.trainer.supervisor import Request
+from tests.support.history import connect
 
 
 def _config(run_dir: Path | str, *overrides: str) -> TrainConfig:
@@ -91,10 +93,10 @@ def test_the_switches_of_a_command_are_not_stored(tmp_path: Path) -> None:
 
 def test_requests_to_the_last_start_do_not_stop_the_next(tmp_path: Path) -> None:
     run = _open(tmp_path / "run")
-    pause_at_step(run.path, 3)
     (run.path / STOP_FILE).touch()
+    assert connect(run).poll() is Request.STOP
     _open(run.path, "training.resume=auto")
-    assert (is_paused(run.path, 99), find_stop_reason(run.path, None)) == (False, None)
+    assert connect(run).poll() is Request.CONTINUE
 
 
 def test_a_killed_start_does_not_leave_a_part_of_the_earlier_run(

@@ -7,7 +7,11 @@ import pytest
 from raylm.config.load import dump_yaml
 from raylm.errors import RunDirError
 from raylm.reports.listing import compare_runs, format_differences, format_runs_table, summarize_runs
-from raylm.runs.metrics import EventsWriter
+from raylm.runs.events import (
+    Phase,
+    PhaseStart,
+    append_event,
+)
 from tests.trainer.support import Rows, make_config, run_in_process
 
 
@@ -16,7 +20,7 @@ def test_runs_are_listed_and_compared(tiny_model_dir: Path, tmp_path: Path) -> N
         config = make_config(tiny_model_dir, tmp_path / name, f"optimizer.learning_rate={rate}", "training.max_steps=2")
         lines = run_in_process(config, Rows())
         (tmp_path / name / "config.yaml").write_text(dump_yaml(config))
-    EventsWriter(tmp_path / "a").write("done")
+    append_event(tmp_path / "a", PhaseStart(Phase.DONE))
     first, second = summarize_runs(tmp_path)
     assert (first.run, first.state, first.model, first.step) == ("a", "done", str(tiny_model_dir), 2)
     assert (second.run, second.state, second.train_loss) == ("b", "interrupted (saving)", lines[-1]["train/loss"])

@@ -14,6 +14,7 @@ from torch import Tensor
 
 import raylm
 from raylm.errors import CheckpointError, ModelError, RunDirError
+from raylm.reports.listing import summarize_run
 from raylm.runs.attempts import read_attempts
 from raylm.runs.checkpoints import shard
 from raylm.runs.metrics import read_metrics
@@ -92,6 +93,10 @@ def test_another_machine_continues_with_the_history_and_the_best_checkpoint(trai
 
     def crash() -> None:
         at_checkpoint.update(read_files(store))
+        assert summarize_run(store, store).state == "training"
+        with pytest.MonkeyPatch.context() as later:
+            later.setattr(time, "time", lambda: time.time_ns() / 1e9 + 200)
+            assert summarize_run(store, store).state.startswith("unfinished")
         raise ValueError("crashed")
 
     with pytest.MonkeyPatch.context() as patch:
@@ -101,6 +106,7 @@ def test_another_machine_continues_with_the_history_and_the_best_checkpoint(trai
     assert json.loads(at_checkpoint["metrics.jsonl"].splitlines()[-1])["step"] == 2
     assert {"attempts.jsonl", "config.yaml", "events.jsonl", "rows"} <= {name.split("/")[0] for name in at_checkpoint}
     assert "crashed" in (store / "failure.txt").read_text()
+    assert summarize_run(store, store).state.startswith("failed")
 
     result = train()
     assert (result.steps, result.exported_step) == (3, 1)

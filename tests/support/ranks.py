@@ -115,16 +115,25 @@ def _forget_deepspeed() -> None:
 
 
 def train_rank(
-    rank: int, world_size: int, config: TrainConfig, rows: Rows, start: int = 0, start_from: Path | None = None
+    rank: int,
+    world_size: int,
+    config: TrainConfig,
+    rows: Rows,
+    start: int = 0,
+    start_from: Path | None = None,
+    *,
+    ends_attempt: bool = False,
 ) -> list[dict[str, Any]]:
     """Runs the worker of a training on `rows`. Returns the lines of metrics.jsonl. Evaluates on `rows` if data.eval
-    is set. Rank 0 then exports, as the driver would."""
+    is set. Rank 0 then exports, as the driver would, and with `ends_attempt` writes the last event."""
     from raylm.runs.metrics import read_metrics
     from raylm.runs.run_dir import RunDir
     from raylm.trainer.data import WorkerData
     from raylm.trainer.job import WorkerJob
     from raylm.trainer.main import train_worker
     from raylm.training.launch.export_task import export_trained_model
+    from raylm.training.result import write_end_event
+    from tests.support.history import connect
 
     config = fill_auto(config, rows.to_table())
     plan = make_plan(config, rows)
@@ -135,7 +144,9 @@ def train_rank(
     data = WorkerData(rows.to_table(), plan)
     if config.data.eval:
         data.evaluation = data.first_window
-    result = train_worker(job, data, torch.device("cpu"), rank=rank, world_size=world_size)
+    result = train_worker(job, data, torch.device("cpu"), connect(run, rank), world_size=world_size)
     if rank == 0:
         export_trained_model(job, result)
+        if ends_attempt:
+            write_end_event(run, result)
     return list(read_metrics(run.path))

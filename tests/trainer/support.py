@@ -27,10 +27,13 @@ from raylm.runs.run_dir import MARKER, RunDir, dump_stored_settings
 from raylm.storage.cache import Cache
 from raylm.trainer.job import Report, WorkerJob
 from raylm.trainer.main import train_worker
+from raylm.trainer.supervisor import Supervisor
 from raylm.training.data.steps import choose_steps, plan_order
 from raylm.training.launch.export_task import export_trained_model
+from raylm.training.result import read_end_event, write_end_event
 from raylm.training.resume.fingerprint import fingerprint_inputs
 from tests.support.auto import fill_auto
+from tests.support.history import connect
 from tests.support.settings import PLAIN_FULL
 from tests.support.worker_data import GivenData, build_table
 
@@ -145,11 +148,14 @@ def run_in_process(
     report: Report = lambda metrics, checkpoint: None,
     is_trial: bool = False,
     attempts: tuple[Attempt, ...] = (),
+    supervisor: Supervisor | None = None,
+    ends_attempt: bool = False,
 ) -> list[dict[str, Any]]:
     """Runs a worker and then the export in this process, and returns the lines of metrics.jsonl.
 
     Args:
         stop_after: Number of steps after which it is killed.
+        ends_attempt: Whether to write the last event, for `read_stop_reason`.
     """
     from raylm.runs.metrics import read_metrics
 
@@ -171,10 +177,14 @@ def run_in_process(
     torch.use_deterministic_algorithms(device == CPU)  # some have no such kernels on GPUs
     try:
         data = GivenData(table, plan, evaluation_batches=evaluation, on_read=on_read, rollouts=rollouts)
+        channel = connect(run)
+        channel.supervisor = supervisor or channel.supervisor
         result = train_worker(
-            job, data, device, rank=0, world_size=1, is_node_preempted=is_node_preempted, report=report
+            job, data, device, channel, world_size=1, is_node_preempted=is_node_preempted, report=report
         )
         export_trained_model(job, result)
+        if ends_attempt:
+            write_end_event(run, result)
     except Killed:
         pass
     finally:
@@ -194,6 +204,13 @@ def read_checkpoint(path: Path) -> dict[str, torch.Tensor]:
 def list_saved_steps(run_dir: Path) -> list[int]:
     """Returns the steps that have a checkpoint."""
     return [read_meta(path).step for path in list_checkpoints(run_dir / "checkpoints")]
+
+
+def read_stop_reason(run_dir: Path) -> str | None:
+    """Returns why a run ended before its last step, or None if it didn't."""
+    end = read_end_event(RunDir(run_dir))
+    assert end is not None
+    return end.reason
 
 
 def num_elements(optimizer: Any) -> int:

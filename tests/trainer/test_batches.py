@@ -7,11 +7,12 @@ import pytest
 from raylm.config.train import TrainConfig
 from raylm.errors import DataError, LateDataError
 from raylm.runs.checkpoints.layout import list_checkpoints, read_meta
-from raylm.runs.metrics import Phase, read_events
+from raylm.runs.events import Phase, read_events
 from raylm.runs.run_dir import RunDir
 from raylm.trainer import data as worker_data
 from raylm.trainer.job import WorkerJob
 from raylm.trainer.main import train_worker
+from tests.support.history import connect
 from tests.support.ranks import Ranks
 from tests.support.waiting import wait_until
 from tests.support.worker_data import GivenData
@@ -35,8 +36,9 @@ def train_until_bad_data(rank: int, world_size: int, config: TrainConfig, bad_st
             raise DataError("a.png", "cannot be read.", "Restore it.")
 
     data = GivenData(ROWS.to_table(), make_plan(config, ROWS), on_read=on_read)
+    job = make_job(config)
     with pytest.raises(LateDataError) as caught:
-        train_worker(make_job(config), data, CPU, rank=rank, world_size=world_size)
+        train_worker(job, data, CPU, connect(job.run_dir, rank), world_size=world_size)
     return str(caught.value)
 
 
@@ -64,7 +66,8 @@ def test_the_progress_line_shows_a_wait_for_data_until_it_ends(
         monkeypatch.setattr(worker_data, "_SHORT_WAIT_S", 0.01 if step == 0 else 600)  # for the next step
 
     data = GivenData(ROWS.to_table(), make_plan(config, ROWS), on_read=on_read)
-    train_worker(make_job(config), data, CPU, rank=0, world_size=1)
+    job = make_job(config)
+    train_worker(job, data, CPU, connect(job.run_dir), world_size=1)
     phases = [(event["phase"], event["step"]) for event in read_events(tmp_path) if "step" in event]
     assert phases == [("training", 0), (Phase.WAITING_FOR_DATA, 1), ("training", 1), ("saving", 3)]
 

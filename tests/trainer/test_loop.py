@@ -8,7 +8,15 @@ from transformers import AutoModelForCausalLM
 
 from raylm.errors import LateDataError
 from raylm.training.callbacks import Callback, Run, StepResult
-from tests.trainer.support import CPU, Rows, list_saved_steps, load_module, make_config, run_in_process
+from tests.trainer.support import (
+    CPU,
+    Rows,
+    list_saved_steps,
+    load_module,
+    make_config,
+    read_stop_reason,
+    run_in_process,
+)
 from tests.training.plain_loop import SETTINGS, assert_equals_plain_loop
 
 
@@ -76,10 +84,10 @@ def test_a_callback_saves_once_per_request_and_stops_a_run_with_steps_left(
     config = make_config(
         tiny_model_dir, tmp_path, f"num_epochs={num_steps}", f"callbacks=['{__name__}:SavesThenStops']"
     )
-    run_in_process(config, Rows(1))
+    run_in_process(config, Rows(1), ends_attempt=True)
     calls = "start, before 0, after 1, save, before 1, after 2, before 2, after 3, save"
     assert (tmp_path / "calls").read_text() == calls
-    assert (tmp_path / "stopped.txt").exists() == is_stopped
+    assert bool(read_stop_reason(tmp_path)) == is_stopped
 
 
 class FailsBefore(Callback):

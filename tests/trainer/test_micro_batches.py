@@ -25,6 +25,7 @@ from raylm.training.data.idle_workers import warn_about_idle_workers
 from raylm.training.data.steps import choose_steps, plan_order
 from raylm.training.resolve import resolve
 from tests.support.families import build_family
+from tests.support.history import connect
 from tests.support.in_process import train
 from tests.support.ranks import Ranks
 from tests.support.tiny_model import build_tiny_model
@@ -82,7 +83,7 @@ def read_curve(run_dir: Path | str, metric: str) -> list[float]:
 
 
 def read_rows(run_dir: Path | str) -> np.ndarray:
-    records = [np.fromfile(file, TRAINED) for file in RunDir(Path(run_dir)).rows.glob("*/0*")]
+    records = [np.fromfile(file, TRAINED) for file in RunDir(Path(run_dir)).rows.glob("*/*")]
     return np.sort(np.concatenate(records), order=["step", "row"])
 
 
@@ -159,7 +160,7 @@ class CountMicroBatches(Callback):
 
 def train_rank(rank: int, world_size: int, config: TrainConfig, data: WorkerData) -> None:
     job = WorkerJob(config, RunDir(Path(config.run.output)), data.order.num_steps, data.order.steps_per_epoch, None)
-    train_worker(job, data, CPU, rank=rank, world_size=world_size)
+    train_worker(job, data, CPU, connect(job.run_dir, rank), world_size=world_size)
 
 
 @pytest.mark.parametrize(

@@ -20,15 +20,17 @@ from raylm.runs.attempts import ATTEMPTS_FILE, read_attempts
 from raylm.runs.checkpoints.layout import CheckpointMeta
 from raylm.runs.checkpoints.state import TensorRange
 from raylm.runs.checkpoints.writer import CheckpointWriter
-from raylm.runs.metrics import MetricsWriter
 from raylm.runs.storage import keep_history_stored
 from raylm.trainer.job import Layout, Resources, WorkerJob
+from raylm.trainer.supervisor import CheckpointSaved
 from raylm.training.attempt import begin_attempt, open_run
 from raylm.training.data.datasets import prepare_data
 from raylm.training.preflight import check_run
 from raylm.training.resolve import ResolvedRun
+from raylm.training.supervisor import RunSupervisor
 from tests.support.auto import choose_cpu_layout
 from tests.support.fake_hub import FakeHub
+from tests.support.history import connect, write_metrics
 from tests.support.settings import PLAIN_FULL
 from tests.support.tiny_model import build_tiny_model
 
@@ -73,15 +75,15 @@ def start(tiny_model_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
 
 
 def take_step(job: WorkerJob) -> None:
-    metrics = MetricsWriter(job.run_dir.path, start_step=0)
-    metrics.write(1, {"train/loss": 1.0})
-    metrics.close()
+    RunSupervisor(job.run_dir).begin_group(0, job.attempt_number)
+    write_metrics(job.run_dir.path, 1, {"train/loss": 1.0})
 
 
 def save(job: WorkerJob, step: int) -> Path:
-    writer = CheckpointWriter(job.run_dir.checkpoints, asynchronous=False, step_file=job.run_dir.saved_step)
+    writer = CheckpointWriter(job.run_dir.checkpoints, asynchronous=False)
     meta = CheckpointMeta(step, attempts=job.attempts)
     writer.save({"weight": TensorRange(torch.zeros(1), 0, (1,))}, meta)
+    connect(job.run_dir).send(CheckpointSaved(step))
     return job.run_dir.checkpoints / f"step-{step:08d}"
 
 

@@ -18,7 +18,7 @@ from raylm.training.callbacks import Callback, Run
 from raylm.training.launch.in_process import fits_in_process
 from tests.support.conversations import PAIRS, WriteDataset
 from tests.support.in_process import train
-from tests.trainer.support import make_config
+from tests.trainer.support import make_config, read_stop_reason
 
 TINY = Path(__file__).parents[2] / "examples/tiny.yaml"
 UNCLOSED_LOG = """
@@ -107,7 +107,7 @@ def test_an_interrupted_run_continues_to_its_export_and_is_then_finished(
     assert trained["step"].tolist() == [1, 1, 2, 2, 3, 3, 4, 4]
     assert sorted(trained["row"]["index"]) == list(range(8))
     assert list(run_dir.rglob("events.out.tfevents.*"))
-    assert not (run_dir / "stopped.txt").exists()
+    assert read_stop_reason(run_dir) is None
 
     assert train(config, ["learning_rate=0.1"]).metrics == second.metrics
     with pytest.raises(CheckpointError, match=r"optimizer\.learning_rate"):

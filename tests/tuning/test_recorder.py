@@ -11,7 +11,12 @@ from ray.tune.experiment import Trial as TuneTrial
 
 from raylm.errors import ClusterError, DataError, TrainingError
 from raylm.runs.attempts import append_attempt
-from raylm.runs.control import STOP_FILE, pause_at_step
+from raylm.runs.control import STOP_FILE
+from raylm.runs.events import (
+    Phase,
+    PhaseStart,
+    append_event,
+)
 from raylm.tuning.datasets import SweepData
 from raylm.tuning.recorder import TrialRecorder
 from raylm.tuning.trainable import TrialFailedError, describe_trial_failure
@@ -232,11 +237,12 @@ def test_a_trials_trackers_start_with_its_run_and_learn_how_it_ended(
     recorder.add_trial(0, {})
     trial = start(recorder, 0)
     append_attempt(configs.trial_dir(0), make_attempt(configs.build(0, {})))
-    pause_at_step(configs.trial_dir(0), 1)
+    append_event(configs.trial_dir(0), PhaseStart(Phase.STARTING_WORKERS))
     if state == "finished":
         report(recorder, trial, Trial(0, {}, "finished", reports=make_reports([2])), done=True)
         recorder.on_trial_complete(0, [trial], trial)
     for _ in range(2):
+        recorder.describe_progress()  # as the progress display does
         recorder.on_step_end(0, [trial])
     recorder.close()
     assert [call.args[0].metrics.report_to for call in start_uploaders.call_args_list] == [("wandb",)]

@@ -17,10 +17,12 @@ from raylm.config.train import TrainConfig
 from raylm.errors import ClusterError, ConfigError, RunDirError
 from raylm.runs.attempts import read_attempts
 from raylm.runs.checkpoints.layout import read_meta
-from raylm.runs.metrics import read_events, read_latest_metrics
+from raylm.runs.events import read_events
+from raylm.runs.metrics import read_latest_metrics
 from raylm.tuning.trials import locate_trial, read_trials
 from tests.support.conversations import PAIRS
 from tests.support.in_process import train
+from tests.support.rank_notes import NOTE_PROCESS, read_process
 from tests.support.tiny_model import build_tiny_model
 from tests.support.waiting import wait_until
 from tests.tuning.support import RATE, read_losses
@@ -33,10 +35,6 @@ ROWS = [{"prompt": question, "response": answer} for question, answer in PAIRS[6
 def list_first_steps(folder: Path) -> list[list[int]]:
     """Returns the steps from which each trial has started."""
     return [[attempt.first_step for attempt in read_attempts(run)] for run in sorted(folder.glob("trials/*"))]
-
-
-def read_pid(run_dir: Path) -> int:
-    return int(json.loads((run_dir / "ranks/00000.json").read_text())["pid"])
 
 
 def check_same_losses(sweep: dict[str, Any], number: int, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -109,9 +107,9 @@ def test_twenty_trials_share_one_process_and_equal_separate_runs(
         "training.method": {"choice": ["full", "lora", "lisa", "qlora"]},
         "lisa.num_active_layers": {"choice": [1], "when": {"training.method": "lisa"}},
     }
-    assert raylm.sweep(sweep, {"export_best": False}).states == {"finished": 20}
+    assert raylm.sweep(sweep, {"export_best": False, "training.callbacks": [NOTE_PROCESS]}).states == {"finished": 20}
     runs = sorted(tmp_path.glob("sweep/trials/*"))
-    assert len({read_pid(run) for run in runs}) == 1
+    assert len({read_process(run, 0)["pid"] for run in runs}) == 1
     memory = [read_latest_metrics(run)["memory/host_gib"] for run in runs]
     assert memory[-1] - memory[7] < 0.05, memory
     for number in (4, 16, 17, 18, 19):

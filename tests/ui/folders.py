@@ -5,10 +5,16 @@ from pathlib import Path
 
 from raylm.config.load import dump_yaml, load_config
 from raylm.config.train import TrainConfig
-from raylm.runs.metrics import EventsWriter, MetricsWriter
+from raylm.runs.events import (
+    Phase,
+    PhaseStart,
+    append_event,
+)
+from raylm.runs.metrics import METRICS_FILE
 from raylm.runs.run_dir import CONFIG_FILE, MARKER
 from raylm.ui.fine_tuning.job_folder import RECORD_FILE, JobFolder, JobRecord
 from raylm.ui.fine_tuning.request import JobRequest
+from tests.support.history import write_metrics
 
 
 def write_run(
@@ -21,13 +27,11 @@ def write_run(
         TrainConfig, {"training.method": "full", "model.path": "org/base", "data.train": "rows.jsonl", **settings}
     )
     (path / CONFIG_FILE).write_text(dump_yaml(config))
-    events = EventsWriter(path)
-    events.write("training", step=0, num_steps=100)
-    metrics = MetricsWriter(path, start_step=0)
+    append_event(path, PhaseStart(Phase.TRAINING, step=0, num_steps=100))
+    (path / METRICS_FILE).touch()
     for step, loss in enumerate(losses, 1):
-        metrics.write(step, {"train/loss": loss, "train/step_s": 2.0})
-    metrics.close()
-    events.write(last_phase)
+        write_metrics(path, step, {"train/loss": loss, "train/step_s": 2.0})
+    append_event(path, PhaseStart(last_phase))
     return path
 
 

@@ -33,7 +33,6 @@ from raylm.runs.checkpoints.layout import (
     prune_checkpoints,
     remove_checkpoint,
 )
-from raylm.storage.files import write_atomically
 from raylm.storage.remote_path import CHUNK_BYTES, AnyPath, RemotePath, delete_path, make_folder, retry, write_file
 
 if TYPE_CHECKING:
@@ -62,8 +61,9 @@ class CheckpointWriter:
         dtype: "torch.dtype | None" = None,
         keep_last: int | None = None,
         keep_best: bool = False,
+        send_history: Callable[[], None] = lambda: None,
         store_history: Callable[[], None] = lambda: None,
-        step_file: Path | None = None,
+        on_complete: Callable[[int], None] = lambda step: None,
     ) -> None:
         """Deletes the incomplete checkpoints in `root`, on rank 0.
 
@@ -74,10 +74,12 @@ class CheckpointWriter:
             dtype: The type in which all tensors are written. By default, each keeps its own.
             keep_last: Number of checkpoints to keep, None for all.
             keep_best: Whether the best checkpoint is kept in addition.
-            store_history: Called before this rank's shard counts, so a checkpoint is never ahead of the stored metrics.
-            step_file: Gets the step of each complete checkpoint.
+            send_history: Called on each rank before its shard counts.
+            store_history: Called on rank 0 after that, so a checkpoint is never ahead of the stored metrics.
+            on_complete: Called on rank 0 with the step of each complete checkpoint.
         """
-        self._step_file = step_file
+        self._on_complete = on_complete
+        self._send_history = send_history
         self._store_history = store_history
         self._durable = durable
         self._dtype = dtype
@@ -148,8 +150,7 @@ class CheckpointWriter:
             self._write_rank_files(folder, tensors, shapes)
             if self._rank == 0:
                 self._complete(folder, target, meta)
-                if self._step_file is not None:
-                    write_atomically(self._step_file, str(meta.step))
+                self._on_complete(meta.step)
                 if self._keep_last is not None:
                     retry(partial(prune_checkpoints, self._root, keep_last=self._keep_last, keep_best=self._keep_best))
             self.write_s = time.monotonic() - self._started_at
@@ -175,7 +176,7 @@ class CheckpointWriter:
         try:
             parts = _split_shard(name, tensors)
             files = {file: retry(self._write_shard, folder / file, part) for file, part in parts.items()}
-            retry(self._store_history)
+            self._send_history()
         except Exception as error:
             with contextlib.suppress(OSError, RaylmError):
                 _write_json(receipt, {"error": str(error)})
@@ -209,6 +210,7 @@ class CheckpointWriter:
             if "error" in receipt:
                 raise OSError(f"rank {rank}: {receipt['error']}")
             meta = replace(meta, files=meta.files | receipt["files"], shapes=meta.shapes | receipt["shapes"])
+        retry(self._store_history)
         retry(_write_json, folder / META_FILE, asdict(meta))
         retry(_delete_unlisted_files, folder, meta)
         if isinstance(folder, Path):

@@ -11,7 +11,7 @@ import os
 import re
 import threading
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from importlib.util import find_spec
 from pathlib import Path
@@ -23,7 +23,6 @@ from raylm.config.metrics import MetricsConfig
 from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError, first_line, suggest_extra
 from raylm.runs.metrics import METRICS_FILE, JsonlTail, read_metrics
-from raylm.runs.run_dir import RunDir
 from raylm.runs.trackers.mlflow import MlflowTracker, resolve_tracking_uri
 from raylm.runs.trackers.tensorboard import TensorBoardTracker
 from raylm.runs.trackers.wandb import WandbTracker, is_offline
@@ -83,13 +82,17 @@ def check_trackers(config: MetricsConfig) -> None:
 
 
 @contextmanager
-def send_metrics(config: TrainConfig, run_dir: Path) -> Iterator[None]:
-    """Sends metrics to the trackers in `metrics.report_to` while the block runs."""
+def send_metrics(config: TrainConfig, run_dir: Path) -> Iterator[Callable[[str], None]]:
+    """Sends metrics to the trackers in `metrics.report_to` while the block runs.
+
+    Yields a function that takes the run's status, if a successful block shouldn't count as `finished`.
+    """
     uploaders = start_uploaders(config, run_dir)
+    statuses = ["finished"]
     status = "failed"
     try:
-        yield
-        status = "stopped" if RunDir(run_dir).stopped.is_file() else "finished"
+        yield statuses.append
+        status = statuses[-1]
     finally:
         for uploader in uploaders:
             uploader.end(status)

@@ -4,12 +4,16 @@ The training loop (trainer/loop.py) only takes steps. Checkpoints, evaluation, l
 callbacks, built on the same interface as your own.
 """
 
+import json
+import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from raylm.config.train import TrainConfig
-from raylm.runs.metrics import EventsWriter, MetricsWriter, Phase
+from raylm.runs.events import Phase, PhaseStart
+from raylm.runs.metrics import JsonLine
+from raylm.trainer.supervisor import RankEvent, StepMetrics
 
 if TYPE_CHECKING:
     import numpy as np
@@ -18,6 +22,7 @@ if TYPE_CHECKING:
 
     from raylm.data.batching.batch import PackedBatch
     from raylm.optim.grad_scaler import LossScaler
+    from raylm.runs.checkpoints.layout import CheckpointMeta
     from raylm.trainer.job import WorkerJob
     from raylm.trainer.strategies.base import Strategy
 
@@ -106,16 +111,22 @@ class Run:
     """The reason passed to the first `stop` call on this rank."""
     is_urgent: bool = False
     """True if the checkpoint after this step must be written before an evaluation. Set on rank 0."""
+    needs_evaluation: bool = False
+    """True if the run ends at its time limit, and should be evaluated first. Set on rank 0."""
+    checkpoint: "CheckpointMeta | None" = None
+    """The latest checkpoint that these workers have begun to write."""
+    saved_step: int | None = None
+    """The step of the latest one that's complete. Set on rank 0."""
     heartbeat: Callable[[str], None] = lambda activity: None
     """Call this before each long operation, with a description such as `is computing micro-batch 3`. The workers
     restart if a rank goes `cluster.stuck_timeout_s` without calling it."""
     record_losses: "Callable[[int, np.ndarray, Sequence[float]], None]" = lambda step, rows, losses: None
-    """Records a step's per-example losses for `raylm explain`. Set by the RowLog callback."""
-    metrics_file: MetricsWriter | None = None
-    """The file to which `log` writes. None except on rank 0."""
-    events_file: EventsWriter | None = None
-    """The file to which `show` writes. None except on rank 0."""
-    shown: tuple[str, str | float | None, int] | None = None
+    """Records a step's per-example losses for `raylm explain`. Set by the History callback."""
+    send: Callable[[RankEvent], None] = lambda event: None
+    """Sends an event to the run's supervisor, without waiting."""
+    read_metrics: Callable[[], list[JsonLine]] = list
+    """Returns the lines of metrics.jsonl. It waits for the supervisor, so call it rarely, and on one rank."""
+    shown: tuple[str, str, int] | None = None
     """The phase, label and extra steps at the last call of `show`."""
     extra_steps: int = 0
     """How many more steps streamed data turns out to have than was estimated. Negative if it has fewer."""
@@ -146,8 +157,8 @@ class Run:
         Only rank 0 writes them. On other ranks, the call only updates `run.metrics`.
         """
         self.metrics |= metrics
-        if self.metrics_file:
-            self.metrics_file.write(self.step, metrics)
+        if self.strategy.rank == 0:
+            self.send(StepMetrics(json.dumps({"step": self.step, "time": time.time(), **metrics})))
 
     def save(self) -> None:
         """Requests a checkpoint after this step. Only one rank needs to call it."""
@@ -161,11 +172,11 @@ class Run:
         """
         self.requested_stop = self.requested_stop or reason
 
-    def show(self, phase: Phase | str, **details: str | float) -> None:
-        """Sets the phase in the progress line, such as `evaluating`, or a name of your own."""
-        shown = (phase, details.get("label"), self.extra_steps)
-        if self.events_file and shown != self.shown:
-            self.events_file.write_message(phase=phase, step=self.step, num_steps=self.num_steps, **details)
+    def show(self, phase: Phase | str, label: str = "") -> None:
+        """Sets the phase in the progress line, such as `evaluating`, or a name of your own. `label` replaces it."""
+        shown = (phase, label, self.extra_steps)
+        if shown != self.shown:
+            self.send(PhaseStart(phase, label, self.step, self.num_steps))
         self.shown = shown
 
 

@@ -5,23 +5,25 @@ import logging
 import secrets
 import time
 from collections.abc import Callable, Iterable, Mapping
+from functools import partial
 from typing import Protocol
 
 import torch
 
-from raylm.config.metrics import is_batch_metric
 from raylm.errors import CheckpointError
 from raylm.runs.checkpoints.layout import CheckpointMeta, read_meta
 from raylm.runs.checkpoints.reader import SavedState
 from raylm.runs.checkpoints.state import EMA, TensorRange
 from raylm.runs.checkpoints.writer import CheckpointWriter
 from raylm.runs.control import REQUESTED, TIME_LIMIT
-from raylm.runs.metrics import Phase
+from raylm.runs.events import Phase
 from raylm.runs.storage import check_ownership
 from raylm.storage.remote_path import retry
 from raylm.trainer.callbacks.base import Callback, Run, StepResult
 from raylm.trainer.callbacks.interval import Interval
+from raylm.trainer.channel import Channel
 from raylm.trainer.host_memory import fits_in_host_memory
+from raylm.trainer.supervisor import CheckpointSaved
 
 logger = logging.getLogger(__name__)
 
@@ -41,10 +43,15 @@ class DataPosition(Protocol):
 
 
 class Checkpoints(Callback):
-    """Schedules periodic checkpoints, and writes one whenever a callback requests it."""
+    """Schedules periodic checkpoints, and writes one whenever a callback requests it.
 
-    def __init__(self, data: DataPosition, store_history: Callable[[], None]) -> None:
-        self._store_history = store_history
+    Args:
+        score: Returns `CheckpointMeta.score` for the current step, such as `compute_score`.
+    """
+
+    def __init__(self, data: DataPosition, channel: Channel, score: Callable[[Run], float | None]) -> None:
+        self._channel = channel
+        self._score = score
         self._data = data
         self._has_logged_waiting = False
 
@@ -76,8 +83,9 @@ class Checkpoints(Callback):
             token=f"{int(strategy.sum_over_ranks(token)):015x}",
             keep_last=config.keep_last,
             keep_best=config.keep_best,
-            store_history=self._store_history,
-            step_file=job.run_dir.saved_step,
+            send_history=self._channel.flush,
+            store_history=lambda: self._channel.supervisor.store_history(self._channel.group),
+            on_complete=partial(_announce, run),
         )
 
     def before_step(self, run: Run) -> None:
@@ -109,7 +117,7 @@ class Checkpoints(Callback):
         meta = CheckpointMeta(
             run.step,
             loss,
-            score=_compute_score(run) if _can_be_best(run) else None,
+            score=self._score(run) if _can_be_best(run) else None,
             metric=metric,
             attempts=run.job.attempts,
             window_start=self._data.find_window_start(run),
@@ -117,6 +125,7 @@ class Checkpoints(Callback):
             metric_value=run.metrics.get(run.config.checkpoint.metric),
             optimizer_bytes=int(run.strategy.sum_numbers([_count_optimizer_bytes(ranges)])),
         )
+        run.checkpoint = meta
         in_background = run.config.checkpoint.asynchronous and not run.is_over and self._can_copy(run, ranges.values())
         self._writer.save(ranges, meta, copy=in_background)
         if not in_background:
@@ -149,17 +158,19 @@ class Checkpoints(Callback):
             self._writer.wait()
 
 
+def compute_score(run: Run) -> float | None:
+    """Returns the step's `checkpoint.metric` as a score, of which lower is better. None if it wasn't measured."""
+    return run.config.checkpoint.compute_score(run.metrics)
+
+
+def _announce(run: Run, step: int) -> None:
+    run.saved_step = step
+    run.send(CheckpointSaved(step))
+
+
 def _count_optimizer_bytes(ranges: Mapping[str, TensorRange]) -> int:
     names = [name for name in ranges if name.startswith("optimizer/") and not name.endswith(f"/{EMA}")]
     return sum(ranges[name].values.nbytes for name in names)
-
-
-def _compute_score(run: Run) -> float | None:
-    """Returns `CheckpointMeta.score`. Sweeps rank a `train/` metric by its last report, so later steps score better."""
-    score = run.config.checkpoint.compute_score(run.metrics)
-    if score is not None and run.job.is_trial and is_batch_metric(run.config.checkpoint.metric):
-        return -run.step
-    return score
 
 
 def _can_be_best(run: Run) -> bool:
@@ -168,6 +179,4 @@ def _can_be_best(run: Run) -> bool:
     Checkpoints caused by the clock or an interruption may not, or the result would depend on the machine's speed.
     `EarlyStopping` requests a checkpoint after every improvement.
     """
-    if run.job.is_trial and run.stopped:  # a trial isn't resumed after its time limit
-        return True
     return run.save_requested or (run.is_over and run.stopped not in (REQUESTED, TIME_LIMIT))

@@ -9,8 +9,7 @@ from torch import Tensor
 from raylm.config.trainer import MAX_AUTO_EVALUATIONS
 from raylm.data.batching.batch import PackedBatch
 from raylm.runs.checkpoints.layout import read_meta
-from raylm.runs.control import TIME_LIMIT
-from raylm.runs.metrics import Phase, read_metrics
+from raylm.runs.events import Phase
 from raylm.trainer.callbacks.base import Callback, Run, StepResult
 from raylm.trainer.callbacks.ema import use_averaged_weights
 from raylm.trainer.callbacks.interval import Interval
@@ -36,14 +35,15 @@ class Evaluation(Callback):
         self._interval = _choose_interval(run)
         if _evaluates_on_start(run) and run.step == 0:
             self._evaluate(run)
-        elif run.is_over and run.strategy.broadcast(not _has_evaluated(run)):
+        elif run.is_over and run.strategy.broadcast(run.strategy.rank == 0 and not _has_evaluated(run)):
             self._evaluate(run)
             if run.job.start_from and read_meta(run.job.start_from).score is None:
                 run.save()  # with its score, so that it can be the best checkpoint
 
     def after_step(self, run: Run, result: StepResult) -> None:
         """Evaluates at the end of an interval and after the last step. An urgent checkpoint is written first."""
-        if self._interval.is_due(run, result) or run.step == run.num_steps or _is_due_at_time_limit(run):
+        is_due = self._interval.is_due(run, result) or run.step == run.num_steps
+        if is_due or (run.job.deadline and run.strategy.broadcast(run.needs_evaluation)):
             urgent = torch.tensor(int(run.is_urgent), device=run.strategy.device)
             self._is_delayed = bool(run.strategy.sum_over_ranks(urgent))
             if not self._is_delayed:
@@ -77,22 +77,11 @@ def _choose_interval(run: Run) -> Interval:
 
 def _evaluates_on_start(run: Run) -> bool:
     setting = run.config.training.eval_on_start
-    if isinstance(setting, bool):
-        return setting
-    return run.config.data.has_evaluation and not run.job.is_trial
-
-
-def _is_due_at_time_limit(run: Run) -> bool:
-    """Returns whether to evaluate at the time limit, so that the exported model has a score.
-
-    Skipped if the extra evaluation would count toward early stopping once the run resumes.
-    """
-    needs_score = run.job.is_trial or not run.config.training.early_stopping_patience
-    return bool(needs_score and run.job.deadline and run.strategy.broadcast(run.requested_stop == TIME_LIMIT))
+    return run.config.data.has_evaluation if setting == "auto" else setting
 
 
 def _has_evaluated(run: Run) -> bool:
-    lines = [line for line in read_metrics(run.job.run_dir.path) if line["step"] == run.step]
+    lines = [line for line in run.read_metrics() if line["step"] == run.step]
     return any(name.startswith("eval/") for line in lines for name in line)
 
 

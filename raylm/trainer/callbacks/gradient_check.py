@@ -31,7 +31,7 @@ from raylm.objectives.gradients import (
     follow_path,
     make_probe_batches,
 )
-from raylm.runs.metrics import Phase
+from raylm.runs.events import Phase
 from raylm.trainer.callbacks.base import Callback, Run
 from raylm.trainer.strategies.sequence_parallel import split_micro_batches
 from raylm.utils.device import autocast

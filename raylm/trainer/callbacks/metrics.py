@@ -5,24 +5,23 @@ import math
 import numpy as np
 import torch
 
-from raylm.runs.metrics import EventsWriter, MetricsWriter, Phase
+from raylm.runs.events import Phase, TrainingStart
 from raylm.trainer.callbacks.base import Callback, Run, StepResult
 from raylm.utils.device import measure_memory, measure_peak_flops
 
 
 class Metrics(Callback):
-    """Opens the files for `run.log` and `run.show`, and logs every `metrics.log_interval_steps` steps."""
+    """Logs every `metrics.log_interval_steps` steps."""
 
     def start(self, run: Run) -> None:
-        """Opens the files on rank 0, and measures the peak FLOPS of the devices for the MFU."""
+        """Measures the peak FLOPS of the devices for the MFU."""
         strategy = run.strategy
-        if strategy.rank == 0:
-            run.metrics_file = MetricsWriter(run.job.run_dir.path, start_step=run.step)
-            run.events_file = EventsWriter(run.job.run_dir.path)
         peak = torch.tensor(measure_peak_flops(run.precision, strategy.device), device=strategy.device)
         self._peak_flops = float(strategy.sum_over_ranks(peak))
         self._epoch_starts = np.cumsum([0, *run.job.steps_per_epoch])
-        run.show(Phase.TRAINING, precision=run.precision, workers=strategy.world_size)
+        workers = strategy.world_size
+        run.send(TrainingStart(Phase.TRAINING, "", run.step, run.num_steps, precision=run.precision, workers=workers))
+        run.shown = (Phase.TRAINING, "", run.extra_steps)
 
     def before_step(self, run: Run) -> None:
         """Resets the phase in the progress line."""
@@ -55,8 +54,3 @@ class Metrics(Callback):
         if math.isinf(result.grad_norm):  # a skipped step
             del metrics["train/grad_norm"]
         run.log(metrics)
-
-    def close(self, run: Run) -> None:
-        """Closes metrics.jsonl."""
-        if run.metrics_file:
-            run.metrics_file.close()

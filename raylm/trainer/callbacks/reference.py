@@ -20,7 +20,7 @@ from raylm.errors import last_line
 from raylm.objectives.base import compute_sequence_log_probs
 from raylm.objectives.dpo import PairObjective
 from raylm.objectives.kto import KtoObjective
-from raylm.runs.metrics import Phase
+from raylm.runs.events import Phase
 from raylm.storage.arrow_tables import decode_table, encode_table
 from raylm.storage.cache import Cache
 from raylm.trainer.callbacks.base import Callback, Run

@@ -6,10 +6,9 @@ no communication. If several checkpoints fall between two reports, Ray Train onl
 """
 
 import math
-from collections.abc import Mapping
 
 from raylm.runs.checkpoints.layout import format_checkpoint_name
-from raylm.runs.metrics import read_step_metrics
+from raylm.runs.metrics import select_numbers
 from raylm.trainer.callbacks.base import Callback, Run, StepResult
 from raylm.trainer.job import Report
 
@@ -24,11 +23,8 @@ class Reports(Callback):
         self._report = report
         self._next_step = 0
         self._metrics: dict[str, float] = {}
-        self._saved_step: int | None = None
-
-    def start(self, run: Run) -> None:
-        """Notes the checkpoint that the workers start from, so that it isn't reported as new."""
-        self._saved_step = run.job.run_dir.read_saved_step()
+        self._unreported: dict[int, dict[str, float]] = {}
+        """The metrics of each new checkpoint, by step."""
 
     def after_step(self, run: Run, result: StepResult) -> None:
         """Collects the step's metrics, and reports if a report is due."""
@@ -38,20 +34,18 @@ class Reports(Callback):
             interval = max(MIN_INTERVAL_STEPS, math.ceil(INTERVAL_S / result.seconds))
             self._next_step = run.strategy.broadcast(run.step + interval)
 
+    def save(self, run: Run) -> None:
+        """Keeps the checkpoint's metrics until it's complete."""
+        if run.strategy.rank == 0:
+            self._unreported[run.step] = select_numbers({**run.metrics, "step": run.step})
+
     def send(self, run: Run) -> None:
         """Reports the latest metrics, or a new complete checkpoint with its step's metrics. All ranks must call it."""
+        saved_step = run.saved_step
         if run.strategy.rank:
             self._report({}, None)
-            return
-        step = run.job.run_dir.read_saved_step()
-        if step is None or step == self._saved_step:
-            self._report(_select_numbers({**self._metrics, "step": run.step}), None)
-            return
-        self._saved_step = step
-        metrics = read_step_metrics(run.job.run_dir.path, step)
-        self._report({**metrics, "step": step}, run.job.run_dir.checkpoints / format_checkpoint_name(step))
-
-
-def _select_numbers(metrics: Mapping[str, object]) -> dict[str, float]:
-    """Returns the metrics that are numbers. Users' callbacks can log other values."""
-    return {name: value for name, value in metrics.items() if isinstance(value, int | float)}
+        elif saved_step in self._unreported:
+            self._report(self._unreported[saved_step], run.job.run_dir.checkpoints / format_checkpoint_name(saved_step))
+            self._unreported = {step: metrics for step, metrics in self._unreported.items() if step > saved_step}
+        else:
+            self._report(select_numbers({**self._metrics, "step": run.step}), None)

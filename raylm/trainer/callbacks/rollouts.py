@@ -24,7 +24,8 @@ from raylm.rollouts.metrics import compute_rollout_metrics, format_sample
 from raylm.rollouts.records import save_rollouts, set_rollouts_aside
 from raylm.runs.checkpoints.layout import CheckpointMeta, format_checkpoint_name
 from raylm.runs.checkpoints.writer import CheckpointWriter
-from raylm.runs.metrics import JsonLine, Phase
+from raylm.runs.events import Phase
+from raylm.runs.metrics import JsonLine
 from raylm.storage.locks import work_folder
 from raylm.trainer.callbacks.base import Callback, Run, StepResult
 from raylm.trainer.micro_batches import get_packing_options

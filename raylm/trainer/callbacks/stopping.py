@@ -5,20 +5,18 @@ import time
 from collections.abc import Callable
 
 from raylm.runs.attempts import find_first_comparable_step
-from raylm.runs.control import NO_IMPROVEMENT, REQUESTED, STOP_FILE, find_stop_reason, is_paused
-from raylm.runs.metrics import read_metrics
+from raylm.runs.control import NO_IMPROVEMENT, REQUESTED, TIME_LIMIT
 from raylm.trainer.callbacks.base import Callback, Run, StepResult
+from raylm.trainer.channel import Channel
+from raylm.trainer.supervisor import Request
 
 logger = logging.getLogger(__name__)
-
-_PAUSE_POLL_S = 0.05
 
 
 class EarlyStopping(Callback):
     """Stops after `training.early_stopping_patience` evaluations without an improvement.
 
-    Also requests a checkpoint after each improvement, to keep the best one. A sweep's trial saves at every evaluation,
-    because its checkpoints are its reports.
+    Also requests a checkpoint after each improvement, to keep the best one.
     """
 
     _best_score = float("inf")
@@ -28,12 +26,12 @@ class EarlyStopping(Callback):
     def start(self, run: Run) -> None:
         """Loads a resumed run's earlier evaluations, if they measured the same thing."""
         first_step = max(1, find_first_comparable_step(run.job.attempts))
-        for line in read_metrics(run.job.run_dir.path):
-            score = run.config.checkpoint.compute_score(line)
-            if score is not None and first_step <= line["step"] <= run.step:
-                self.record(score)
+        lines = run.read_metrics() if run.step and run.strategy.rank == 0 else []
+        scores = [run.config.checkpoint.compute_score(line) for line in lines if first_step <= line["step"] <= run.step]
+        for score in run.strategy.broadcast([score for score in scores if score is not None]):
+            self.record(score)
         patience = run.config.training.early_stopping_patience
-        if patience is not None and not run.is_over and run.strategy.broadcast(self._num_since_best >= patience):
+        if patience is not None and not run.is_over and self._num_since_best >= patience:
             run.stopped = NO_IMPROVEMENT  # it had already stopped at this checkpoint
 
     def after_step(self, run: Run, result: StepResult) -> None:
@@ -51,8 +49,7 @@ class EarlyStopping(Callback):
         if patience is not None and num_since_best >= patience:
             run.stop(NO_IMPROVEMENT)
         saves_best = run.config.saves_best_evaluation or run.config.exports_best
-        is_report = run.config.saves_best_evaluation and run.job.is_trial
-        if is_report or (saves_best and not num_since_best):
+        if saves_best and not num_since_best:
             run.save()
 
     def record(self, score: float) -> int:
@@ -69,43 +66,26 @@ class StopRequests(Callback):
     """Stops at the time limit or on request, and requests a checkpoint before a node is preempted. Only rank 0 checks
     this."""
 
-    def __init__(self, is_node_preempted: Callable[[], bool]) -> None:
+    def __init__(self, channel: Channel, is_node_preempted: Callable[[], bool]) -> None:
+        self._channel = channel
         self._node_goes_away = is_node_preempted
         self._has_saved = False
-
-    def start(self, run: Run) -> None:
-        """Makes a resumed trial wait if its checkpoint hasn't been reported yet."""
-        if not run.is_over:
-            _wait_while_paused(run)
 
     def after_step(self, run: Run, result: StepResult) -> None:
         """Checks for the time limit, stop requests and node preemption."""
         if run.strategy.rank:
             return
-        reason = find_stop_reason(run.job.run_dir.path, run.job.deadline)
-        if reason == REQUESTED and run.job.is_trial:
-            run.needs_backup = True
-            reason = None  # `save` stops the trial later, so that this step's report includes any evaluation
-        if reason:
-            run.stop(reason)
+        is_requested = self._channel.poll() is Request.STOP
+        if is_requested:
+            run.stop(REQUESTED)
+        elif run.job.deadline and time.time() >= run.job.deadline:
+            run.stop(TIME_LIMIT)
+            # So the exported model has a score, unless it would count toward early stopping once the run resumes.
+            run.needs_evaluation = not run.config.training.early_stopping_patience
         is_preempted = not self._has_saved and self._node_goes_away()
         if is_preempted:
             self._has_saved = True
             run.needs_backup = True
         # Saving before the evaluation would leave a candidate for the best checkpoint without its score.
         needs_score = run.config.checkpoint.keep_best and (run.save_requested or run.is_over or run.config.exports_best)
-        run.is_urgent = (is_preempted or reason == REQUESTED) and not needs_score
-
-    def save(self, run: Run) -> None:
-        """Makes a trial wait at its checkpoint until the sweep continues or stops it."""
-        if not run.job.is_trial or run.is_over:
-            return
-        _wait_while_paused(run)
-        if run.strategy.broadcast((run.job.run_dir.path / STOP_FILE).exists()):
-            run.stopped = REQUESTED
-
-
-def _wait_while_paused(run: Run) -> None:
-    while run.strategy.rank == 0 and is_paused(run.job.run_dir.path, run.step):
-        run.heartbeat(f"is paused at step {run.step}")
-        time.sleep(_PAUSE_POLL_S)
+        run.is_urgent = (is_preempted or is_requested) and not needs_score

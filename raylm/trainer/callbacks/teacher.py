@@ -13,7 +13,7 @@ from raylm.objectives.distillation import DistillObjective
 from raylm.objectives.load import load_checked, locate_tokenizer
 from raylm.objectives.policy_gradient import PolicyGradientObjective
 from raylm.objectives.roles import make_teacher_use
-from raylm.runs.metrics import Phase
+from raylm.runs.events import Phase
 from raylm.trainer.callbacks.base import Callback, Run
 from raylm.trainer.callbacks.online_reference import add_reference_log_probs
 from raylm.utils.device import autocast

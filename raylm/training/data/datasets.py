@@ -26,8 +26,8 @@ from raylm.data.tokenization.report import DataReport
 from raylm.data.tokenization.table import TokenTable
 from raylm.errors import DataError
 from raylm.models.files.folder import read_json
+from raylm.runs.events import Phase, PhaseStart, append_event
 from raylm.runs.fingerprint import Model, fingerprint_adapter, fingerprint_content
-from raylm.runs.metrics import EventsWriter, Phase
 from raylm.runs.run_dir import (
     COUNTS_FILE,
     EVAL_SUMMARY_FILE,
@@ -162,7 +162,7 @@ def prepare_data(
     if prompts:
         train.check_first_rows(config.objective)
         resolved.open_eval(prompts).check_first_rows(config.objective)
-    EventsWriter(folder).write(Phase.TOKENIZING)
+    append_event(folder, PhaseStart(Phase.TOKENIZING))
     dataset = split_into_windows(train, scratch, uses_ray="always" if always_on_ray else "if_large")
     reader = open_reader(config, dataset, show_progress=partial(_show_progress, folder))
     window, report = reader.read(0)
@@ -273,9 +273,8 @@ def fingerprint_unordered_rows(dataset: WindowedDataset, table: TokenTable) -> s
 
 
 def _show_progress(folder: Path, line: ProgressLine) -> None:
-    EventsWriter(folder).write(
-        Phase.TOKENIZING, label=line.label, done_ratio=line.done_ratio, remaining_s=line.remaining_s
-    )
+    event = PhaseStart(Phase.TOKENIZING, line.label, done_ratio=line.done_ratio, remaining_s=line.remaining_s)
+    append_event(folder, event)
 
 
 def _report_missing_validation_set(config: TrainConfig) -> None:

@@ -27,7 +27,7 @@ from raylm.data.streaming.window_reader import WindowedDataset
 from raylm.data.tokenization.report import SAMPLING_TOLERANCE, DataReport
 from raylm.data.tokenization.table import TokenTable
 from raylm.errors import DataError
-from raylm.runs.metrics import EventsWriter
+from raylm.runs.events import Message, Send
 from raylm.runs.run_dir import COUNTS_FILE, REJECTED_FILE, RunDir
 from raylm.runs.worker_log import log_actor_to_events
 from raylm.storage.files import write_atomically
@@ -51,12 +51,12 @@ _SKIP_ROW = "Set on_bad_row=quarantine to skip it. A changed file needs a new ru
 
 
 @contextmanager
-def feed_workers(job: WorkerJob, data: PreparedData) -> Iterator[WorkerData]:
+def feed_workers(job: WorkerJob, data: PreparedData, send: Send) -> Iterator[WorkerData]:
     """Yields the workers' data. A feeder streams any windows after the first until the block ends."""
     with ExitStack() as stack:
         if not data.is_fully_read:  # even after an error, whose message may point to the rejected rows
             stack.callback(lambda: data.write_summary(job.run_dir, collect_reports(job.run_dir, data.report)))
-        fetch_window = stack.enter_context(run_feeder(job, data)) if data.needs_feeder else None
+        fetch_window = stack.enter_context(run_feeder(job, data, send)) if data.needs_feeder else None
         yield WorkerData(data.table, data.order, fetch_window, data.evaluation, data.prompts)
 
 
@@ -66,6 +66,7 @@ class FeederJob:
 
     Attributes:
         first_report: The counts of the first window. None if the driver has already counted and checked all windows.
+        send: Gets its messages.
         digests: See `PreparedData.digests`.
     """
 
@@ -74,13 +75,14 @@ class FeederJob:
     dataset: WindowedDataset
     held_out: HeldOutRows | None
     first_report: DataReport | None
+    send: Send
     digests: tuple[str, ...] = ()
 
     @classmethod
-    def from_data(cls, config: TrainConfig, run: RunDir, data: PreparedData) -> "FeederJob":
+    def from_data(cls, config: TrainConfig, run: RunDir, data: PreparedData, send: Send) -> "FeederJob":
         """Returns the job that continues from the driver's first window."""
         first_report = None if data.is_fully_read else data.report
-        return cls(config, run, data.dataset, data.held_out, first_report, data.digests)
+        return cls(config, run, data.dataset, data.held_out, first_report, send, data.digests)
 
 
 class WindowChecker:
@@ -100,7 +102,7 @@ class WindowChecker:
         job = self._job
         table, report = select_training_rows(job.config, *self._reader.read(number), job.held_out)
         origin = f"window {number + 1:,} of {len(job.dataset.windows):,} {self._reader.origin}"
-        EventsWriter(job.run_dir.path).write_message(info=format_labeled([("tokens", origin)]))  # the driver prints it
+        job.send(Message(info=format_labeled([("tokens", origin)])))  # the driver prints it
         if job.first_report:
             self._warn(number, report)
             self._save_report(number, report)
@@ -210,13 +212,13 @@ class Feeder:
 
         if self._checker is None:
             job = ray.get(job_reference)
-            log_actor_to_events(job.run_dir.path, "feeder")
+            log_actor_to_events(job.send, "feeder")
             self._checker = WindowChecker(job)
         return ray.put(self._checker.prepare(number))
 
 
 @contextmanager
-def run_feeder(job: WorkerJob, data: PreparedData) -> Iterator[FetchWindow]:
+def run_feeder(job: WorkerJob, data: PreparedData, send: Send) -> Iterator[FetchWindow]:
     """Runs a feeder on this node until the block ends, and yields the function with which workers fetch windows.
 
     It prepares its first window while the workers load the model. Ray restarts it if its process is lost.
@@ -224,7 +226,7 @@ def run_feeder(job: WorkerJob, data: PreparedData) -> Iterator[FetchWindow]:
     import ray
 
     require_ray()
-    references = [ray.put(FeederJob.from_data(job.config, job.run_dir, data))]
+    references = [ray.put(FeederJob.from_data(job.config, job.run_dir, data, send))]
     node = ray.get_runtime_context().get_node_id()
     feeder = start_actor(node, Feeder, max_concurrency=_MAX_CALLS, max_restarts=-1, max_task_retries=_MAX_RETRIES)
     try:

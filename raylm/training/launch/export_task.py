@@ -8,7 +8,8 @@ import socket
 import threading
 import traceback
 from collections.abc import Collection, Sequence
-from contextlib import nullcontext
+from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING
 
 from raylm.cluster.connection import WORKER_ENVIRONMENT, is_on_cluster
@@ -17,19 +18,21 @@ from raylm.cluster.placement import Node, Placement, list_nodes
 from raylm.config.train import TrainConfig
 from raylm.errors import ClusterError, RaylmError
 from raylm.runs.control import REQUESTED
-from raylm.runs.metrics import EventsWriter, Phase
+from raylm.runs.events import EVENTS_FILE, Message, Phase, PhaseStart, Send, append_event
+from raylm.runs.metrics import METRICS_FILE
 from raylm.runs.run_dir import RunDir
+from raylm.runs.storage import open_existing_run
 from raylm.runs.worker_log import log_to_events
 from raylm.storage.remote_path import AnyPath, retry
+from raylm.trainer.channel import Channel, open_channel
 from raylm.trainer.job import WorkerJob, WorkerResult
+from raylm.trainer.supervisor import Supervisor
 from raylm.training.launch.failures import describe_lost_worker, explain_in_phase, record_failure
-from raylm.training.launch.file_sync import send_small_files, start_receiver
 from raylm.training.launch.nodes import count_cpus, wait_for_results
+from raylm.training.supervisor import RunSupervisor, open_supervisor
 from raylm.utils.cores import read_requested_threads
 
 if TYPE_CHECKING:
-    from ray.actor import ActorHandle
-
     from raylm.exporting.checkpoint import ExportResult
 
 _LOCAL_EXPORT = threading.Lock()
@@ -46,7 +49,7 @@ def export_trained_model(job: WorkerJob, result: WorkerResult) -> "ExportResult 
         return None
     from raylm.exporting.checkpoint import select_checkpoint  # imports PyTorch
 
-    EventsWriter(job.run_dir.path).write(Phase.EXPORTING)
+    append_event(job.run_dir.path, PhaseStart(Phase.EXPORTING))
     with record_failure(job.run_dir):
         checkpoint = retry(select_checkpoint, job.config, job.run_dir) or job.start_from
         assert checkpoint is not None, "a run ends with a checkpoint"
@@ -61,8 +64,9 @@ def run_export(config: TrainConfig, run: RunDir, checkpoint: AnyPath, *, node_id
     """
     if not is_on_cluster():
         with _LOCAL_EXPORT:
-            return _export_here(config, run, checkpoint, is_driver=True)
-    exported = _export_on_cluster(config, run, checkpoint, node_id)
+            return _export_here(config, run, checkpoint, partial(append_event, run.path), is_driver=True)
+    with open_supervisor(RunSupervisor, run, is_actor=True) as supervisor, open_channel(supervisor) as channel:
+        exported = _export_on_cluster(config, run, checkpoint, channel, node_id)
     if not run.uri:
         wait_for_results(run, lambda: None if run.export.is_dir() else "the exported model")
     return exported
@@ -86,7 +90,9 @@ def choose_export_node(
     return max(nodes, key=rate).id
 
 
-def _export_on_cluster(config: TrainConfig, run: RunDir, checkpoint: AnyPath, node_id: str | None) -> "ExportResult":
+def _export_on_cluster(
+    config: TrainConfig, run: RunDir, checkpoint: AnyPath, channel: Channel, node_id: str | None
+) -> "ExportResult":
     """Runs the task, and repeats it up to `cluster.max_failures` times if its process or its node is lost.
 
     Ray's own retries would repeat a task that runs out of memory forever, and its soft node affinity would fall back to
@@ -98,13 +104,12 @@ def _export_on_cluster(config: TrainConfig, run: RunDir, checkpoint: AnyPath, no
 
     environment = {"env_vars": {**WORKER_ENVIRONMENT, "CUDA_VISIBLE_DEVICES": ""}}
     remote = ray.remote(num_cpus=0, max_retries=0, max_calls=1, runtime_env=environment)(_export_in_task)
-    driver = start_receiver(run) if run.uri else None
     threads = read_requested_threads()
     lost: list[str] = []
     while True:
         node = choose_export_node(list_nodes(), config.cluster.placement, node_id, lost)
         on_node = NodeAffinitySchedulingStrategy(node, soft=False)
-        task = remote.options(scheduling_strategy=on_node).remote(config, run, checkpoint, driver, threads)
+        task = remote.options(scheduling_strategy=on_node).remote(config, run, checkpoint, channel.supervisor, threads)
         try:
             exported: ExportResult = get_results([task])[0]
             return exported
@@ -114,9 +119,7 @@ def _export_on_cluster(config: TrainConfig, run: RunDir, checkpoint: AnyPath, no
                 problem = f"was lost more often than cluster.max_failures allows: {describe_lost_worker(error)}."
                 remedy = f"The checkpoint is complete: run `raylm export` on {run.store}."
                 raise ClusterError("the export", problem, remedy) from None
-            EventsWriter(run.path).write_message(
-                warning=f"The export was lost and is restarting: {describe_lost_worker(error)}"
-            )
+            channel.send(Message(warning=f"The export was lost and is restarting: {describe_lost_worker(error)}"))
         except exceptions.OutOfMemoryError as error:
             raise explain_in_phase(error, phase=Phase.EXPORTING, where="the export") from None
         except (KeyboardInterrupt, SystemExit):
@@ -127,34 +130,36 @@ def _export_on_cluster(config: TrainConfig, run: RunDir, checkpoint: AnyPath, no
 
 
 def _export_in_task(
-    config: TrainConfig,
-    run: RunDir,
-    checkpoint: AnyPath,
-    driver: "ActorHandle | None",
-    threads: int | None,
+    config: TrainConfig, run: RunDir, checkpoint: AnyPath, supervisor: Supervisor, threads: int | None
 ) -> "ExportResult":
-    """Exports inside the Ray task. If this node has its own run directory, progress and logs are sent to `driver`."""
+    """Exports inside the Ray task. A run in object storage gets a temporary copy of what its model card needs."""
     import torch
 
     torch.set_num_threads(threads or count_cpus())  # Ray's default is one thread
     try:
-        with send_small_files(run, driver) if driver and not run.attempt_marker.is_file() else nullcontext():
-            return _export_here(config, run, checkpoint, is_driver=False)
+        with (
+            open_existing_run(run.uri or run.path, [METRICS_FILE, EVENTS_FILE]) as local,
+            open_channel(supervisor) as channel,
+        ):
+            here = replace(run, path=local.path) if run.uri else run
+            return _export_here(config, here, checkpoint, channel.send, is_driver=False)
     except Exception as error:
         if not isinstance(error, RaylmError):  # the driver does not get the traceback
             error.add_note(f"Raised by the export on {socket.gethostname()}:\n{traceback.format_exc()}")
         raise
 
 
-def _export_here(config: TrainConfig, run: RunDir, checkpoint: AnyPath, *, is_driver: bool) -> "ExportResult":
+def _export_here(
+    config: TrainConfig, run: RunDir, checkpoint: AnyPath, send: Send, *, is_driver: bool
+) -> "ExportResult":
     import torch
 
     from raylm.exporting.checkpoint import export_checkpoint
 
     try:
         # Loading a model draws random numbers, and the driver is the user's process.
-        with log_to_events(run.path, rank=0, is_driver=is_driver), torch.random.fork_rng(devices=[]):
-            return export_checkpoint(config, run, checkpoint)
+        with log_to_events(send, rank=0, is_driver=is_driver), torch.random.fork_rng(devices=[]):
+            return export_checkpoint(config, run, checkpoint, send=send)
     except Exception as error:
         explained = explain_in_phase(error, phase=Phase.EXPORTING, where=f"the export on {socket.gethostname()}")
         if explained is error:

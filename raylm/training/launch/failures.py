@@ -21,8 +21,9 @@ from raylm.errors import (
     RunDirError,
     first_line,
 )
-from raylm.runs.metrics import Phase, read_events
+from raylm.runs.events import Phase, read_events
 from raylm.runs.run_dir import RunDir
+from raylm.trainer.channel import Channel
 from raylm.trainer.job import WorkerJob
 from raylm.training.launch.out_of_memory import explain_memory
 
@@ -43,20 +44,20 @@ restart, such as wrong shapes, tensors on different devices, or a GPU without ke
 
 
 @contextmanager
-def explain_worker_errors(job: WorkerJob, *, rank: int) -> Iterator[None]:
+def explain_worker_errors(channel: Channel) -> Iterator[None]:
     """Adds the rank, and a remedy if there is one, to an error that a worker raises."""
-    where = f"rank {rank} on {socket.gethostname()}"
+    where = f"rank {channel.rank} on {socket.gethostname()}"
     try:
         yield
     except Exception as error:
-        explained = explain_error(error, job, where=where)
+        explained = explain_in_phase(error, phase=channel.phase, where=where)
         if explained is error:
             error.add_note(f"Raised by {where}:\n{traceback.format_exc()}")  # the driver does not get the traceback
         raise explained from None
 
 
 def explain_error(error: Exception, job: WorkerJob, *, where: str) -> Exception:
-    """Returns a RaylmError if the user can fix the error, otherwise the error itself.
+    """Returns a RaylmError if the user can fix the error, otherwise the error itself. For the driver's node.
 
     Args:
         where: The process that raised it, such as `rank 1 on node-2`.

@@ -4,15 +4,13 @@ A worker seeds its process's random generators and ends the process if a step ha
 raylm owns: the `raylm` command and a sweep's actors.
 """
 
-from functools import partial
-
 from raylm.cluster.connection import is_on_cluster, uses_local_ray, would_start_ray
 from raylm.cluster.discovery import LOCAL
 from raylm.cluster.nodes import find_nodes
 from raylm.cluster.ray_internals import is_node_draining
 from raylm.config.train import TrainConfig
-from raylm.runs.storage import upload_history
 from raylm.runs.worker_log import log_to_events
+from raylm.trainer.channel import Channel
 from raylm.trainer.data import WorkerData
 from raylm.trainer.job import THIS_PROCESS, Launcher, WorkerJob, WorkerResult
 from raylm.training.launch.failures import explain_worker_errors, record_failure
@@ -30,7 +28,7 @@ def fits_in_process(config: TrainConfig) -> bool:
     return not (resolve_use_gpu(cluster, find_nodes(LOCAL)) if cluster.use_gpu == "auto" else cluster.use_gpu)
 
 
-def train_in_process(job: WorkerJob, data: WorkerData) -> WorkerResult:
+def train_in_process(job: WorkerJob, data: WorkerData, channel: Channel) -> WorkerResult:
     """Trains as the only worker. If that fails, marks the run as failed and raises the error."""
     import torch
 
@@ -46,20 +44,18 @@ def train_in_process(job: WorkerJob, data: WorkerData) -> WorkerResult:
     torch.set_num_threads(job.resources.threads or count_cores())
     with (
         record_failure(job.run_dir),
-        explain_worker_errors(job, rank=0),
-        log_to_events(job.run_dir.path, rank=0, is_driver=True),
+        explain_worker_errors(channel),
+        log_to_events(channel.send, rank=0, is_driver=True),
     ):
-        store_history = partial(upload_history, job.run_dir)
         result = train_worker(
             job,
             data,
             device,
-            rank=0,
+            channel,
             world_size=1,
             launcher=Launcher("the Ray Tune trial's process") if job.is_trial else THIS_PROCESS,
             is_node_preempted=lambda: is_on_cluster() and is_node_draining(),
             host_share=host_share,
-            store_history=store_history,
         )
     release_freed_memory()  # otherwise, the export's memory would come on top of training's
     return result

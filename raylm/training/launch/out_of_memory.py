@@ -6,7 +6,7 @@ The driver adds the settings that help (training/planning/layout.py).
 import re
 
 from raylm.errors import HostMemoryError, OutOfMemoryError
-from raylm.runs.metrics import Phase
+from raylm.runs.events import Phase
 
 _GPU = re.compile(r"out of memory|CUBLAS_STATUS_ALLOC_FAILED")
 _HOST = re.compile(r".*(DefaultCPUAllocator|std::bad_alloc|Cannot allocate memory|running low on memory).*")

@@ -5,8 +5,7 @@ import os
 import re
 import socket
 import time
-from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager
+from collections.abc import Iterator
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -22,15 +21,15 @@ from raylm.cluster.ray_internals import (
     skip_placement_group_cleaner,
 )
 from raylm.config.train import TrainConfig
-from raylm.errors import ClusterError, TrainingError
+from raylm.errors import ClusterError, RunDirError, TrainingError
 from raylm.runs.checkpoints.layout import find_newest_checkpoint, read_meta
-from raylm.runs.control import STOP_FILE
-from raylm.runs.metrics import METRICS_FILE, EventsWriter, Phase, read_latest_metrics
+from raylm.runs.events import Message, Phase, PhaseStart
 from raylm.runs.run_dir import RunDir
-from raylm.runs.storage import upload_history
 from raylm.runs.worker_log import log_to_events
 from raylm.storage.remote_path import AnyPath, retry
+from raylm.trainer.channel import Channel, open_channel
 from raylm.trainer.job import Launcher, Resources, WorkerJob, WorkerResult
+from raylm.trainer.supervisor import Request, WorkersPlaced
 from raylm.training.launch.failures import (
     describe_lost_workers,
     explain_error,
@@ -40,7 +39,6 @@ from raylm.training.launch.failures import (
     is_worker_lost,
     record_failure,
 )
-from raylm.training.launch.file_sync import create_working_copy, send_small_files, start_receiver
 from raylm.training.launch.nodes import (
     check_connections,
     choose_interface,
@@ -56,7 +54,6 @@ from raylm.utils.environment import set_default_variables
 from raylm.utils.formatting import format_count
 
 if TYPE_CHECKING:
-    from ray.actor import ActorHandle
     from ray.train import Result, UserCallback
     from ray.train.torch import TorchConfig, TorchTrainer
 
@@ -77,18 +74,19 @@ def train_func(train_loop_config: dict[str, Any]) -> WorkerResult:
 
     quiet_ray()
     job: WorkerJob = train_loop_config["job"]
+    cluster = job.config.cluster
     context = ray.train.get_context()
     rank = context.get_world_rank()
     world_size = context.get_world_size()
     node_id = ray.get_runtime_context().get_node_id()
-    group = ray.util.get_current_placement_group() if rank == 0 and uses_local_ray() else None
-    if group:
-        job.run_dir.placement_group.write_text(group.id.hex())  # for `free_placement_group`
     with (
-        explain_worker_errors(job, rank=rank),
-        _share_files(job, train_loop_config["driver"]) as store_history,
-        log_to_events(job.run_dir.path, rank=rank, is_driver=False),
+        open_channel(train_loop_config["supervisor"], rank=rank, timeout_s=cluster.stuck_timeout_s) as channel,
+        explain_worker_errors(channel),
+        log_to_events(channel.send, rank=rank, is_driver=False),
     ):
+        if rank == 0 and uses_local_ray() and (group := ray.util.get_current_placement_group()):
+            channel.send(WorkersPlaced(group.id.hex()))  # for `free_placement_group`
+        _prepare_folder(job.run_dir)
         import_model_code(job.config, owns_process=True)
         from raylm.trainer.first_collective import run_first_collective
         from raylm.trainer.main import train_worker
@@ -97,32 +95,31 @@ def train_func(train_loop_config: dict[str, Any]) -> WorkerResult:
         cpus_per_rank = max(1, count_cpus() // context.get_local_world_size())
         torch.set_num_threads(job.resources.threads or cpus_per_rank)
         if world_size > 1:
-            run_first_collective(device, barrier, timeout_s=job.config.cluster.first_collective_timeout_s)
+            run_first_collective(device, barrier, timeout_s=cluster.first_collective_timeout_s)
         result = train_worker(
             replace(job, start_from=_agree_on_start(job, rank=rank)),
             ray.get(train_loop_config["data"]),
             device,
-            rank=rank,
+            channel,
             world_size=world_size,
             launcher=Launcher("Ray Train", node_id),
             is_node_preempted=is_preempted,
             host_share=job.resources.compute_host_share(read_node_resources()),
             report=_report_to_ray_train,
-            store_history=store_history,
         )
     return replace(result, node_id=node_id)
 
 
-def configure_trainer(job: WorkerJob, data: "WorkerData") -> dict[str, Any]:
+def configure_trainer(job: WorkerJob, data: "WorkerData", channel: Channel) -> dict[str, Any]:
     """Returns `TorchTrainer`'s keyword arguments for a job."""
     import ray
     from ray import train
 
     cluster = job.config.cluster
     placement = cluster.placement
-    driver = start_receiver(job.run_dir) if job.run_dir.uri else None
+    start_timeout = _StartTimeout(job, channel)
     return {
-        "train_loop_config": {"job": job, "data": ray.put(data), "driver": driver},
+        "train_loop_config": {"job": job, "data": ray.put(data), "supervisor": channel.supervisor},
         "scaling_config": train.ScalingConfig(
             num_workers=job.resources.num_workers,
             use_gpu=job.resources.use_gpu,
@@ -138,13 +135,13 @@ def configure_trainer(job: WorkerJob, data: "WorkerData") -> dict[str, Any]:
             storage_path=str(job.run_dir.ray),
             worker_runtime_env={"env_vars": WORKER_ENVIRONMENT},
             failure_config=train.FailureConfig(max_failures=cluster.max_failures),
-            callbacks=[_stop_on_non_retryable_errors(job), make_controller_callback(_StartTimeout(job).update)],
+            callbacks=[_stop_on_non_retryable_errors(job, channel), make_controller_callback(start_timeout.update)],
         ),
     }
 
 
 @contextlib.contextmanager
-def supervise(trainer: "TorchTrainer", job: WorkerJob) -> Iterator[None]:
+def guard(trainer: "TorchTrainer", job: WorkerJob) -> Iterator[None]:
     """Wraps `trainer.fit()`. Ctrl-C stops with a checkpoint instead of aborting, and an elastic run counts only its own
     nodes. If training fails, marks the run as failed and raises the worker's own error."""
     from ray.exceptions import RayError
@@ -163,17 +160,17 @@ def supervise(trainer: "TorchTrainer", job: WorkerJob) -> Iterator[None]:
 
 
 def collect_result(job: WorkerJob, fitted: "Result") -> WorkerResult:
-    """Returns rank 0's result, once this machine sees the files that the workers wrote.
+    """Returns rank 0's result, once this machine sees the checkpoint that the workers wrote.
 
     Raises:
         TrainingError: Ray Train stopped the workers before they finished.
-        ClusterError: Their files don't appear on this machine in time.
+        ClusterError: It doesn't appear on this machine in time.
     """
     result: WorkerResult | None = fitted.return_value
     if result is None:
         problem = "Ray Train stopped the workers before they finished."
         raise TrainingError(str(job.run_dir.store), problem, "Continue with resume=auto.")
-    wait_for_results(job.run_dir, partial(retry, _find_missing_result, job, result))
+    wait_for_results(job.run_dir, partial(retry, _find_missing_checkpoint, job, result))
     return result
 
 
@@ -183,19 +180,15 @@ def _name_attempt(run: RunDir) -> str:
     return f"{name}-{time.strftime('%Y%m%d-%H%M%S')}-{os.getpid()}"
 
 
-def _find_missing_result(job: WorkerJob, result: WorkerResult) -> str | None:
-    """Describes the first of the workers' outputs that this machine can't see yet, or returns None."""
+def _find_missing_checkpoint(job: WorkerJob, result: WorkerResult) -> str | None:
+    """Describes the last checkpoint if this machine can't see it yet, or returns None."""
     newest = find_newest_checkpoint(job.run_dir.checkpoints) or job.start_from
     if newest is None or read_meta(newest).step < result.steps:
         return f"the checkpoint for step {result.steps}"
-    first_step = job.attempts[-1].first_step if job.attempts else 0
-    has_new_steps = result.steps > first_step
-    if has_new_steps and not result.stopped and read_latest_metrics(job.run_dir.path).get("step", 0) < result.steps:
-        return f"the last line of {METRICS_FILE}"
     return None
 
 
-def _stop_on_non_retryable_errors(job: WorkerJob) -> "UserCallback":
+def _stop_on_non_retryable_errors(job: WorkerJob, channel: Channel) -> "UserCallback":
     """Returns a callback for Ray Train's controller that ends the run if an error would occur again after a restart."""
     from ray.train import UserCallback
 
@@ -207,7 +200,8 @@ def _stop_on_non_retryable_errors(job: WorkerJob) -> "UserCallback":
             if error is not None:
                 raise error
             warning = f"The workers were lost and are restarting: {describe_lost_workers(errors, job.run_dir)}"
-            EventsWriter(job.run_dir.path).write(Phase.RESTARTING_WORKERS, warning=warning)
+            channel.send(PhaseStart(Phase.RESTARTING_WORKERS))
+            channel.send(Message(warning=warning))
 
     return StopOnNonRetryableErrors()
 
@@ -216,7 +210,7 @@ class _StartTimeout:
     """Reports which resources a run waits for, and ends it after `cluster.start_timeout_s`. By default, Ray Train waits
     forever. Runs in Ray Train's controller."""
 
-    def __init__(self, job: WorkerJob) -> None:
+    def __init__(self, job: WorkerJob, channel: Channel) -> None:
         resources = job.resources
         cluster = job.config.cluster
         self._needed = (
@@ -225,7 +219,7 @@ class _StartTimeout:
         if cluster.placement.selects_nodes:
             self._needed += f" on nodes with {cluster.placement.describe()}"
         self._timeout_s = cluster.start_timeout_s
-        self._run_dir = job.run_dir.path
+        self._channel = channel
         self._is_reported = False
         self.waiting_since: float | None = None
 
@@ -243,12 +237,12 @@ class _StartTimeout:
                 f"the cluster had no free resources for {self._needed} within {self._timeout_s:.0f} s.",
                 "See `ray status`. Use fewer or smaller workers, or a larger start_timeout_s.",
             )
-        if waited_s > _SHORT_WAIT_S and (self._run_dir / STOP_FILE).exists():
+        if waited_s > _SHORT_WAIT_S and self._channel.poll() is Request.STOP:
             problem = f"the run was asked to stop while waiting for {self._needed}."
             raise ClusterError("cluster.num_workers", problem, "Continue with resume=auto.")
         if waited_s > _SHORT_WAIT_S and not self._is_reported:
             self._is_reported = True
-            EventsWriter(self._run_dir).write(Phase.WAITING_FOR_WORKERS, label=f"waiting for {self._needed}")
+            self._channel.send(PhaseStart(Phase.WAITING_FOR_WORKERS, f"waiting for {self._needed}"))
 
 
 def _configure_process_group(config: TrainConfig, resources: Resources) -> "TorchConfig":
@@ -309,26 +303,19 @@ def _select_backend(config: TrainConfig, resources: Resources) -> str:
     return "cpu:gloo,cuda:nccl" if offloads_gradients or config.rollout else "nccl"
 
 
-def _share_files(job: WorkerJob, driver: "ActorHandle | None") -> AbstractContextManager[Callable[[], None]]:
-    """Checks that this node sees the run directory. If it doesn't and the run is in object storage, the node sends its
-    files to the driver instead.
-
-    Yields:
-        `store_history` for `train_worker`.
+def _prepare_folder(run: RunDir) -> None:
+    """Checks that this node sees the run directory. A run in object storage only needs a folder for temporary files.
 
     Raises:
-        ClusterError: This node doesn't see the run directory.
+        RaylmError: This node doesn't see the run directory, or can't create the folder.
     """
-    import ray.train
-
-    if job.run_dir.attempt_marker.is_file():
-        return contextlib.nullcontext(partial(upload_history, job.run_dir))
-    if driver is None:
-        raise make_unshared_error(job.run_dir, [socket.gethostname()])
-    create_working_copy(job.run_dir)
-    if ray.train.get_context().get_local_rank() > 0:
-        return contextlib.nullcontext(lambda: None)
-    return send_small_files(job.run_dir, driver)
+    if not (run.uri or run.attempt_marker.is_file()):
+        raise make_unshared_error(run, [socket.gethostname()])
+    try:
+        run.path.mkdir(mode=0o700, parents=True, exist_ok=True)
+    except OSError as error:
+        problem = f"cannot be created on {socket.gethostname()}: {error.strerror}."
+        raise RunDirError(str(run.path), problem, "Set HF_HOME to a path that every node can write to.") from None
 
 
 def _agree_on_start(job: WorkerJob, *, rank: int) -> AnyPath | None:

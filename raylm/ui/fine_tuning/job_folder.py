@@ -9,13 +9,15 @@ lock            locked while a process of the job exists, so a killed job never 
 """
 
 import signal
+import time
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Literal
 
 from pydantic import BaseModel
 
-from raylm.runs.metrics import EventsWriter, Phase, read_events
+from raylm.runs.events import EVENTS_FILE, Phase, read_events
+from raylm.runs.metrics import append_line
 from raylm.runs.run_dir import RunDir
 from raylm.ui.fine_tuning.request import JobRequest
 from raylm.ui.process import read_error, read_tail
@@ -113,7 +115,8 @@ class JobFolder:
 
     def append(self, phase: JobState, *, error: str = "", is_ray_job: bool = False) -> None:
         """Appends an event that happens now."""
-        EventsWriter(self.path).write_message(phase=phase, error=error, is_ray_job=is_ray_job)
+        event = JobEvent(time=time.time(), phase=phase, error=error, is_ray_job=is_ray_job)
+        append_line(self.path / EVENTS_FILE, event.model_dump_json())
 
     def find_outcome(self, exit_code: int | None) -> tuple[JobState, str]:
         """Returns the state after the last attempt, and its error message or "".

@@ -21,7 +21,8 @@ from pydantic import BaseModel, JsonValue
 
 from raylm.config.objective import ObjectiveConfig
 from raylm.runs.checkpoints.layout import list_checkpoints, parse_checkpoint_step
-from raylm.runs.metrics import ACTIVITY, describe_phase, read_events, read_metrics
+from raylm.runs.events import describe_phase, read_events
+from raylm.runs.metrics import read_metrics
 from raylm.runs.run_dir import SUMMARY_FILE
 from raylm.ui.fine_tuning.fields import add_request_fields
 from raylm.ui.fine_tuning.job_folder import JobState
@@ -175,7 +176,7 @@ def _iterate_events(job: FineTuneJob) -> Iterator[tuple[float, FineTuningJobEven
         level: _Level = "error" if change.error else "info"
         message = f"Job {change.phase}. {change.error}".strip()
         yield change.time, _build_event(f"job-{index}", change.time, message, level)
-    for index, line in enumerate(event for event in read_events(job.run.path) if ACTIVITY not in event):
+    for index, line in enumerate(event for event in read_events(job.run.path) if "activity" not in event):
         message = line.get("warning") or line.get("info") or describe_phase(line)
         level = "warn" if "warning" in line else "info"
         yield line["time"], _build_event(f"run-{index}", line["time"], message, level)

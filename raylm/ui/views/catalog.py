@@ -13,7 +13,8 @@ from raylm.errors import RaylmError
 from raylm.evaluation.page import REPORT_DATA_FILE, read_evaluation_report
 from raylm.reports.curves import Series, read_series
 from raylm.reports.listing import RunSummary, summarize_run
-from raylm.runs.metrics import EVENTS_FILE, METRICS_FILE
+from raylm.runs.events import EVENTS_FILE
+from raylm.runs.metrics import METRICS_FILE
 from raylm.runs.run_dir import CONFIG_FILE
 from raylm.runs.run_dir import MARKER as RUN_MARKER
 from raylm.storage.locks import is_locked

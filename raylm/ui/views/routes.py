@@ -21,7 +21,7 @@ from raylm.reports.listing import compare_runs
 from raylm.reports.overview import RunState, read_overview
 from raylm.reports.pages.render import render
 from raylm.reports.run_report import NUM_OUTLIERS, render_run_details
-from raylm.runs.metrics import Phase, describe_phase, read_events
+from raylm.runs.events import Phase, describe_phase, read_events
 from raylm.runs.run_dir import MARKER, RunDir
 from raylm.tuning.run import SWEEP_FILE
 from raylm.ui.commands.manager import CommandManager

@@ -13,7 +13,8 @@ from pyarrow import feather
 from torch.nn.modules.module import register_module_forward_pre_hook
 from transformers import AutoTokenizer
 
-from raylm.runs.metrics import read_events, read_metrics
+from raylm.runs.events import read_events
+from raylm.runs.metrics import read_metrics
 from tests.e2e.lmflow.folder import ANSWERS, CHINESE, GALACTICA, LLAMA_2, LLAMA_3, NUM_LAYERS
 from tests.e2e.lmflow.readme import TEMPLATES, read_optimizers
 from tests.e2e.lmflow.shell import Shell, covers, load_model

@@ -8,8 +8,9 @@ from typing import Any
 
 from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
-from raylm.runs.metrics import MetricsWriter
-from raylm.runs.run_dir import begin_run, open_run_dir
+from raylm.runs.run_dir import RunDir, begin_run, open_run_dir
+from raylm.training.supervisor import RunSupervisor
+from tests.support.history import write_metrics
 from tests.support.waiting import wait_until
 
 SECRET = "0123456789abcdef0123planted-secret-4567abc"
@@ -29,12 +30,11 @@ def make_run(run_dir: Path, *overrides: str) -> TrainConfig:
 
 
 def take_steps(run_dir: Path, start: int, end: int, *, evaluate_at: int = 0) -> None:
-    writer = MetricsWriter(run_dir, start_step=start)
+    RunSupervisor(RunDir(run_dir)).begin_group(start, attempt=0)
     for step in range(start + 1, end + 1):
-        writer.write(step, {"train/loss": 1 / step, "train/tokens": 100 * step})
+        write_metrics(run_dir, step, {"train/loss": 1 / step, "train/tokens": 100 * step})
         if step == evaluate_at:
-            writer.write(step, {"eval/loss": 2 / step})
-    writer.close()
+            write_metrics(run_dir, step, {"eval/loss": 2 / step})
 
 
 def recorded(run_dir: Path, tracker: str) -> dict[str, Any]:

@@ -18,7 +18,12 @@ from raylm.config.metrics import TrackerName
 from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError
 from raylm.reports.run_report import write_run_report
-from raylm.runs.metrics import EventsWriter, read_metrics
+from raylm.runs.events import (
+    Phase,
+    PhaseStart,
+    append_event,
+)
+from raylm.runs.metrics import read_metrics
 from raylm.runs.trackers import uploader
 from raylm.runs.trackers.uploader import check_trackers, send_metrics
 from raylm.storage.urls import redact_secrets
@@ -217,7 +222,7 @@ def test_no_secret_is_written(
     works = make_run(run_dir, sinks, "metrics.wandb.mode=offline", f"data.train=https://host/a.json?signature={SECRET}")
     with send_metrics(works, run_dir):
         take_steps(run_dir, 0, 3)
-        EventsWriter(run_dir).write("done")
+        append_event(run_dir, PhaseStart(Phase.DONE))
     write_run_report(run_dir)
     assert len(wandb_history(run_dir)) == 3
     monkeypatch.setattr("raylm.runs.trackers.wandb.INIT_TIMEOUT_S", 1.0)

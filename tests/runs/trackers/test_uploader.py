@@ -13,10 +13,11 @@ from typing import Any
 
 import pytest
 
-from raylm.runs.metrics import MetricsWriter, read_metrics
+from raylm.runs.metrics import read_metrics
 from raylm.runs.trackers import uploader
 from raylm.runs.trackers.uploader import send_metrics
 from tests.runs.trackers.support import SECRET, make_run, recorded, take_steps, wait_for
+from tests.support.history import write_metrics
 from tests.support.ports import free_port
 
 pytestmark = pytest.mark.usefixtures("own_trackers")
@@ -91,11 +92,9 @@ def test_a_resumed_run_sends_what_a_tracker_lacks(
 def test_a_step_may_have_several_lines(tmp_path: Path, unreliable: type[Unreliable]) -> None:
     """Metrics of the training, of a callback and of an evaluation. They may be written at different times."""
     with send_metrics(make_run(tmp_path), tmp_path):
-        writer = MetricsWriter(tmp_path, start_step=0)
         for number, name in enumerate(("my/accuracy", "train/loss", "my/reward", "eval/loss"), 1):
-            writer.write(1, {name: 0.5})
+            write_metrics(tmp_path, 1, {name: 0.5})
             wait_for(lambda number=number: len(unreliable.steps) == number)  # type: ignore[misc]
-        writer.close()
     assert unreliable.steps == [1, 1, 1, 1]
 
 

@@ -13,6 +13,7 @@ from raylm.trainer.data import WorkerData
 from raylm.trainer.job import Resources, WorkerJob
 from raylm.training.callbacks import Callback, Run, StepResult
 from raylm.training.launch.in_process import train_in_process
+from tests.support.history import connect
 from tests.trainer.support import Rows, list_saved_steps, make_config, make_plan, run_in_process
 
 
@@ -87,11 +88,9 @@ def test_the_history_is_uploaded_before_each_checkpoint_counts(
     tiny_model_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     seen = []
-    monkeypatch.setattr(
-        "raylm.training.launch.in_process.upload_history", lambda run: seen.append(list_saved_steps(run.path))
-    )
+    monkeypatch.setattr("raylm.training.supervisor.upload_history", lambda run: seen.append(list_saved_steps(run.path)))
     config = make_config(tiny_model_dir, tmp_path, "checkpoint.interval_steps=1")
     rows = Rows(1)
     job = WorkerJob(config, RunDir(tmp_path), 2, (1, 1), None, resources=Resources(threads=1))
-    train_in_process(job, WorkerData(rows.to_table(), make_plan(config, rows)))
+    train_in_process(job, WorkerData(rows.to_table(), make_plan(config, rows)), connect(job.run_dir))
     assert seen == [[], [1]]

@@ -2,6 +2,7 @@
 
 import re
 import threading
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -11,12 +12,11 @@ from raylm.config.train import TrainConfig
 from raylm.data.snapshots.objects import load_with_objects
 from raylm.errors import ConfigError
 from raylm.runs.checkpoints.layout import list_checkpoints
-from raylm.trainer.callbacks import add_callbacks
 from raylm.trainer.callbacks.load import load_callback
-from raylm.training.callbacks import Callback
+from raylm.training.callbacks import Callback, add_callbacks
 from raylm.training.resolve import make_paths_absolute
 from tests.support.ranks import Ranks, train_rank
-from tests.trainer.support import Rows, make_config, run_in_process
+from tests.trainer.support import Rows, make_config, read_stop_reason, run_in_process
 
 ROWS = Rows()
 DOCS = Path(__file__).parents[3] / "docs" / "training.md"
@@ -36,13 +36,13 @@ def _check_stopped(lines: list[dict[str, Any]], config: TrainConfig) -> None:
     run_dir = Path(config.run.output)
     assert [line["step"] for line in lines if "my/perplexity" in line] == [1]
     assert [path.name for path in list_checkpoints(run_dir / "checkpoints")] == ["step-00000001"]
-    assert (run_dir / "stopped.txt").read_text() == "the loss is below 0.5"
+    assert read_stop_reason(run_dir) == "the loss is below 0.5"
     assert (run_dir / "export" / "model.safetensors").is_file()
 
 
 def test_a_callback_logs_a_metric_and_stops_the_run(tiny_model_dir: Path, tmp_path: Path, example: str) -> None:
     config = make_paths_absolute(make_config(tiny_model_dir, tmp_path / "run", example, "export.enabled=true"))
-    _check_stopped(run_in_process(config, ROWS), config)
+    _check_stopped(run_in_process(config, ROWS, ends_attempt=True), config)
 
 
 class StopOnLastRank(Callback):
@@ -72,12 +72,13 @@ class StopOnLastRank(Callback):
 def test_all_ranks_stop_if_one_asks(pool: Ranks, tiny_model_dir: Path, tmp_path: Path, example: str) -> None:
     common = ("cluster.num_workers=2", "export.enabled=true")
     config = make_paths_absolute(make_config(tiny_model_dir, tmp_path / "example", *common, example))
-    _check_stopped(pool.run(2, train_rank, config, ROWS)[0], config)
+    train = partial(train_rank, ends_attempt=True)
+    _check_stopped(pool.run(2, train, config, ROWS)[0], config)
     setting = f"training.callbacks=['{__name__}:StopOnLastRank']"
-    pool.run(2, train_rank, make_config(tiny_model_dir, tmp_path / "last", *common, setting), ROWS)
+    pool.run(2, train, make_config(tiny_model_dir, tmp_path / "last", *common, setting), ROWS)
     calls = ["start", "before 0 of 3", "after 1", "before 1 of 2", "after 2", "save"]
     assert [(tmp_path / "last" / f"calls-{rank}").read_text().split("\n") for rank in (0, 1)] == [calls, calls]
-    assert (tmp_path / "last" / "stopped.txt").read_text() == "a callback on another rank requested it"
+    assert read_stop_reason(tmp_path / "last") == "a callback on another rank requested it"
 
 
 class Broken(Callback):

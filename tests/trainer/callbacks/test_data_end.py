@@ -11,6 +11,7 @@ from raylm.trainer.data import WorkerData
 from raylm.trainer.job import WorkerJob
 from raylm.trainer.main import train_worker
 from tests.data.batching.support import WindowedRun
+from tests.support.history import connect
 from tests.trainer.support import CPU, Rows, make_config
 
 
@@ -30,7 +31,7 @@ def test_a_run_ends_with_its_data_and_resumes_in_its_window(
     for start_from in (None, tmp_path / "checkpoints/step-00000004"):
         fetched.clear()
         job = WorkerJob(config, RunDir(tmp_path), estimate, (estimate,), start_from)
-        train_worker(job, WorkerData(windows[0].to_table(), order, fetch), CPU, rank=0, world_size=1)
+        train_worker(job, WorkerData(windows[0].to_table(), order, fetch), CPU, connect(job.run_dir), world_size=1)
         lines = read_metrics(tmp_path)
         assert [line["train/tokens"] for line in lines] == [window.lengths.sum() for window in windows]
         assert lines[-1]["train/epoch"] == 1

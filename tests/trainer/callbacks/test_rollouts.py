@@ -25,6 +25,7 @@ from raylm.trainer.main import train_worker
 from raylm.training.callbacks import StepResult
 from tests.data.batching.support import WindowedRun
 from tests.data.support import make_token_table
+from tests.support.history import connect
 from tests.support.ranks import Ranks
 from tests.support.tiny_model import build_tiny_model
 from tests.support.worker_data import GivenData, GivenRollouts
@@ -89,7 +90,13 @@ def train_online(
         (STEPS,),
         start_from,
     )
-    train_worker(job, GivenData(rollouts=lambda: recorded), torch.device("cpu"), rank=rank, world_size=world_size)
+    train_worker(
+        job,
+        GivenData(rollouts=lambda: recorded),
+        torch.device("cpu"),
+        connect(job.run_dir, rank),
+        world_size=world_size,
+    )
 
 
 def online_config(model: Path, run_dir: Path, *overrides: str) -> TrainConfig:
@@ -144,7 +151,7 @@ def test_an_estimated_epoch_of_prompts_ends_with_its_data(
     window = make_token_table(range(5))
     data = GivenData(window, order, lambda _: window, rollouts=lambda: recorded)
     job = WorkerJob(config, run, estimate, (estimate,), None)
-    result = train_worker(job, data, torch.device("cpu"), rank=0, world_size=1)
+    result = train_worker(job, data, torch.device("cpu"), connect(job.run_dir), world_size=1)
     assert (result.steps, result.stopped) == (STEPS, None)
 
 

@@ -25,18 +25,22 @@ from raylm.runs.control import (
     STOP_FILE,
     TIME_LIMIT,
     describe_stop_limit,
-    find_stop_reason,
-    is_paused,
-    pause_at_step,
     stop_on_signals,
 )
-from raylm.runs.metrics import read_events
+from raylm.runs.events import read_events
+from raylm.runs.metrics import read_metrics
 from raylm.runs.resolve import resolve_model
+from raylm.runs.run_dir import RunDir
 from raylm.trainer.callbacks import stopping
-from raylm.trainer.callbacks.stopping import EarlyStopping
+from raylm.trainer.callbacks.base import Run
+from raylm.trainer.callbacks.stopping import EarlyStopping, StopRequests
+from raylm.trainer.supervisor import Request, ScoreReport
 from raylm.training.resolve import check_settings
+from raylm.training.supervisor import RunSupervisor
+from raylm.tuning.supervisor import TrialSupervisor
 from tests.support.ranks import Ranks, train_rank
-from tests.trainer.support import Rows, list_saved_steps, make_config, run_in_process
+from tests.support.waiting import wait_until
+from tests.trainer.support import Rows, list_saved_steps, make_config, read_stop_reason, run_in_process
 
 ROWS = Rows(60)
 HELD_OUT = Rows(8, seed=1)
@@ -55,43 +59,51 @@ def test_patience_counts_evaluations_since_the_best() -> None:
     assert worse(math.nan, 2.0, math.nan, 3.0) == [1, 0, 1, 2]
 
 
-def test_the_clock_and_the_file_ask_for_a_stop(tmp_path: Path) -> None:
-    assert find_stop_reason(tmp_path, None) is None
-    assert find_stop_reason(tmp_path, time.time() + 60) is None
-    assert find_stop_reason(tmp_path, time.time() - 1) == TIME_LIMIT
-    (tmp_path / STOP_FILE).touch()
-    assert find_stop_reason(tmp_path, time.time() - 1) == REQUESTED
+@pytest.mark.parametrize(
+    ("max_time_s", "has_file", "reason"), [(600, False, None), (0.001, False, TIME_LIMIT), (0.001, True, REQUESTED)]
+)
+def test_the_clock_and_the_file_ask_for_a_stop(
+    max_time_s: float, has_file: bool, reason: str | None, tiny_model_dir: Path, tmp_path: Path
+) -> None:
+    if has_file:
+        (tmp_path / STOP_FILE).touch()
+    run_in_process(make_config(tiny_model_dir, tmp_path, f"max_time_s={max_time_s}"), Rows(1), ends_attempt=True)
+    assert read_stop_reason(tmp_path) == reason
 
 
 @pytest.mark.integration
 def test_a_paused_run_waits_before_the_next_step(tiny_model_dir: Path, tmp_path: Path) -> None:
-    """A run that is paused at step 2 waits until it may continue. Its results are the same as without the pause."""
-    settings = ["training.max_steps=4", "checkpoint.interval_steps=1", "checkpoint.keep_last=9"]
+    """A trial waits at step 2 until it may continue. Its results are the same as without the pause."""
+    settings = ["training.max_steps=4", "checkpoint={interval_steps: 1, keep_last: 9, metric: train/loss}"]
     free = run_in_process(make_config(tiny_model_dir, tmp_path / "free", *settings), ROWS)
-    (tmp_path / "held").mkdir()
-    pause_at_step(tmp_path / "held", 2)
+    config = make_config(tiny_model_dir, tmp_path / "held", *settings)
+    supervisor = TrialSupervisor(RunDir(tmp_path / "held"))
     seen: list[int] = []
 
     def let_on() -> None:
-        while len(list_saved_steps(tmp_path / "held")) < 2:
-            time.sleep(0.02)
-        time.sleep(0.5)
-        seen.append(len(list_saved_steps(tmp_path / "held")))
-        pause_at_step(tmp_path / "held", 9)
+        try:
+            wait_until(lambda: supervisor.wait_for_report(1), "step 2 is reported")
+            time.sleep(0.5)
+            seen.append(read_metrics(tmp_path / "held")[-1]["step"])
+        finally:
+            supervisor.wait_for_report(9)
 
     other = threading.Thread(target=let_on)
     other.start()
-    held = run_in_process(make_config(tiny_model_dir, tmp_path / "held", *settings), ROWS, is_trial=True)
+    held = run_in_process(config, ROWS, is_trial=True, supervisor=supervisor)
     other.join()
     assert seen == [2]
     assert _losses(held) == _losses(free)
 
 
-def test_who_is_told_to_stop_need_not_be_let_on(tmp_path: Path) -> None:
-    pause_at_step(tmp_path, 3)
-    assert [is_paused(tmp_path, step) for step in (2, 3, 4)] == [False, True, True]
+def test_who_is_told_to_stop_need_not_be_let_on(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("raylm.tuning.supervisor._WAIT_S", 0.0)
+    supervisor = TrialSupervisor(RunDir(tmp_path))
+    supervisor.wait_for_report(2)
+    reports = [ScoreReport(step, value=1.0, progress=step, metrics={}) for step in (2, 3, 4)]
+    assert [supervisor.report(report) for report in reports] == [Request.CONTINUE, None, None]
     (tmp_path / STOP_FILE).touch()
-    assert not is_paused(tmp_path, 3)
+    assert supervisor.report(reports[1]) is Request.STOP
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
@@ -126,12 +138,12 @@ def test_a_run_stops_when_evaluations_no_longer_improve_and_exports(tiny_model_d
     settings += ["optimizer.learning_rate=1.0", "export.enabled=true"]  # so large that the loss soon rises
     config = make_config(tiny_model_dir, tmp_path, *settings)
     plan_rows = Rows(4)
-    lines = run_in_process(config, ROWS, evaluation=lambda: list(_stream(config, plan_rows)))
+    lines = run_in_process(config, ROWS, evaluation=lambda: list(_stream(config, plan_rows)), ends_attempt=True)
     scores = [line["eval/loss"] for line in lines if "eval/loss" in line]
     best = scores.index(min(scores))
     assert len(scores) == best + 1 + 2  # two evaluations after the best one
     assert list_saved_steps(tmp_path)[-1] == len(scores)
-    assert (tmp_path / "stopped.txt").read_text() == NO_IMPROVEMENT
+    assert read_stop_reason(tmp_path) == NO_IMPROVEMENT
     assert (tmp_path / "export" / "model.safetensors").is_file()
 
 
@@ -212,15 +224,13 @@ def _stream(config: TrainConfig, rows: Rows) -> Iterator[Any]:
 
 def _stopped_at(rank: int, world_size: int, config: TrainConfig, rows: Rows, step: int) -> list[dict[str, Any]]:
     """Runs a training in which only rank 0 gets the request to stop, during a step."""
-    seen: list[int] = []
 
-    def reason(*_: object) -> str | None:
-        assert rank == 0, "only rank 0 looks"
-        seen.append(1)
-        return REQUESTED if len(seen) == step else None
+    def ask(callback: StopRequests, run: Run) -> None:
+        if rank == 0 and run.step + 1 == step:
+            patch.setattr(RunSupervisor, "_find_request", lambda _: Request.STOP)
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(stopping, "find_stop_reason", reason)
+        patch.setattr(StopRequests, "before_step", ask)
         return train_rank(rank, world_size, config, rows)
 
 
@@ -278,10 +288,10 @@ def test_the_best_checkpoint_cannot_be_exported_unless_it_is_known_and_kept(
 
 
 def test_a_time_limit_ends_a_run_with_a_checkpoint(tiny_model_dir: Path, tmp_path: Path) -> None:
-    lines = run_in_process(make_config(tiny_model_dir, tmp_path, "training.max_time_s=0.001"), ROWS)
+    lines = run_in_process(make_config(tiny_model_dir, tmp_path, "training.max_time_s=0.001"), ROWS, ends_attempt=True)
     assert len(lines) == 1
     assert list_saved_steps(tmp_path) == [1]
-    assert (tmp_path / "stopped.txt").read_text() == "training.max_time_s is over"
+    assert read_stop_reason(tmp_path) == "training.max_time_s is over"
 
 
 @pytest.mark.parametrize(

@@ -2,6 +2,7 @@
 
 import json
 from collections.abc import Callable, Mapping
+from functools import partial
 from pathlib import Path
 
 import numpy as np
@@ -11,12 +12,16 @@ from PIL import Image
 from examples.vision.tiny import write_data
 from raylm.data.batching.reader import StepReader
 from raylm.errors import DataError
-from raylm.runs.metrics import read_events
+from raylm.runs.events import (
+    append_event,
+    read_events,
+)
 from raylm.runs.run_dir import REJECTED_FILE, RunDir
 from raylm.training.data.datasets import PreparedData, prepare_data
 from raylm.training.data.feeder import Feeder, FeederJob, WindowChecker, collect_reports
 from raylm.training.resolve import resolve
 from tests.data.support import BUG_ROW, break_parser, write_rows
+from tests.support.history import discard
 from tests.trainer.support import make_config
 
 NUM_ROWS = 200
@@ -38,7 +43,7 @@ def start(tiny_model_dir: Path, tmp_path: Path) -> Start:
         (tmp_path / REJECTED_FILE).unlink(missing_ok=True)
         data = prepare_data(resolve(config), tmp_path, tmp_path / "scratch")
         assert (len(data.dataset.windows), data.report.rows) == (5, 40)
-        return data, WindowChecker(FeederJob.from_data(config, RunDir(tmp_path), data))
+        return data, WindowChecker(FeederJob.from_data(config, RunDir(tmp_path), data, partial(append_event, tmp_path)))
 
     return start
 
@@ -112,7 +117,7 @@ def test_a_changed_image_stops_the_run_at_its_window(vision_model_dir: Path, tmp
     settings = [f"data.train={file}", "data.window_bytes=1000", "data.shuffle=false", "training.num_epochs=null"]
     config = make_config(vision_model_dir, tmp_path, *settings, "training.max_steps=99")
     data = prepare_data(resolve(config), tmp_path, tmp_path / "scratch")
-    job = FeederJob(config, RunDir(tmp_path), data.dataset, None, data.report, data.digests)
+    job = FeederJob(config, RunDir(tmp_path), data.dataset, None, data.report, discard, data.digests)
     last = len(data.dataset.windows) - 1
     images = [image for row in WindowChecker(job).prepare(last).stored["images"].to_pylist() for image in row or ()]
     assert last
@@ -188,7 +193,7 @@ def test_a_fractional_weight_is_exact_for_a_dataset_with_a_row_in_every_second_w
     settings = [datasets, "data.window_bytes=525", "training.num_epochs=null", "training.max_steps=99"]
     config = make_config(tiny_model_dir, tmp_path, *settings)
     data = prepare_data(resolve(config), tmp_path, tmp_path / "scratch")
-    checker = WindowChecker(FeederJob(config, RunDir(tmp_path), data.dataset, None, None))
+    checker = WindowChecker(FeederJob(config, RunDir(tmp_path), data.dataset, None, None, discard))
     windows = [data.table, *map(checker.prepare, range(1, 12))]
     by_epoch = []
     for epoch in (0, 1):
@@ -219,7 +224,7 @@ def test_a_run_within_its_first_window_needs_no_feeder(start: Start, max_steps: 
 def test_a_window_must_have_the_tokens_that_were_counted(start: Start, tmp_path: Path) -> None:
     data, _ = start({})
     config = make_config(Path("unused"), tmp_path)
-    checker = WindowChecker(FeederJob(config, RunDir(tmp_path), data.dataset, None, None, ("other",) * 5))
+    checker = WindowChecker(FeederJob(config, RunDir(tmp_path), data.dataset, None, None, discard, ("other",) * 5))
     with pytest.raises(DataError, match=r"window 2: produced different tokens.*counts\.json"):
         checker.prepare(1)
 
@@ -231,7 +236,7 @@ def test_data_at_the_limit_of_bad_rows_is_not_stopped_by_an_unlucky_window(
     file = write_rows(tmp_path / "rows.jsonl", [TOO_LONG if bad else {"text": "fine"} for bad in is_bad])
     config = make_config(tiny_model_dir, tmp_path, f"data={file}", "window_bytes=2000", "max_seq_len=32")
     data = prepare_data(resolve(config), tmp_path, tmp_path / "scratch")
-    checker = WindowChecker(FeederJob(config, RunDir(tmp_path), data.dataset, None, data.report))
+    checker = WindowChecker(FeederJob(config, RunDir(tmp_path), data.dataset, None, data.report, discard))
     ratios = []
     for number in range(1, len(data.dataset.windows)):
         checker.prepare(number)

@@ -18,7 +18,12 @@ from raylm.cluster.placement import Node, Placement
 from raylm.config.train import TrainConfig
 from raylm.errors import CheckpointError, TrainingError
 from raylm.runs.checkpoints.layout import find_checkpoint
-from raylm.runs.metrics import EXPORT_PERCENT, JsonlTail, read_events
+from raylm.runs.events import (
+    ExportProgress,
+    parse_event,
+    read_events,
+)
+from raylm.runs.metrics import JsonlTail
 from raylm.runs.run_dir import RunDir
 from raylm.trainer.job import WorkerJob, WorkerResult
 from raylm.training.launch import export_task
@@ -91,11 +96,11 @@ def test_the_task_prefers_the_node_of_rank_0_and_avoids_the_head(
 def test_the_progress_rises_to_the_end(job: WorkerJob) -> None:
     export_trained_model(job, WorkerResult(2, None))
     lines = JsonlTail(job.run_dir.path / "events.jsonl", from_start=True).read()
-    percents = [line[EXPORT_PERCENT] for line in lines if EXPORT_PERCENT in line]
+    percents = [event.export_percent for event in map(parse_event, lines) if isinstance(event, ExportProgress)]
     assert percents == sorted(percents)
     assert percents[0] < 20
     assert percents.index(100) == len(percents) - 1 > 10
-    assert not any(EXPORT_PERCENT in event for event in read_events(job.run_dir.path))
+    assert not any(isinstance(parse_event(event), ExportProgress) for event in read_events(job.run_dir.path))
 
 
 def test_damaged_weights_are_never_exported(job: WorkerJob) -> None:

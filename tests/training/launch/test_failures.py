@@ -10,7 +10,11 @@ from ray.exceptions import ActorDiedError, ActorUnavailableError, RaySystemError
 from ray.train.v2._internal.exceptions import WorkerHealthCheckFailedError
 
 from raylm.errors import CheckpointError, ClusterError, FirstStepError, RunDirError, TrainingError
-from raylm.runs.metrics import EventsWriter
+from raylm.runs.events import (
+    Phase,
+    PhaseStart,
+    append_event,
+)
 from raylm.runs.run_dir import RunDir
 from raylm.trainer.job import WorkerJob
 from raylm.training.launch.failures import (
@@ -69,8 +73,8 @@ def test_errors_that_the_user_can_fix(job: WorkerJob) -> None:
     assert "a worker: No module named 'raylm.training'. Install" in str(
         explain_error(without_raylm, job, where="a worker")
     )
-    EventsWriter(job.run_dir.path).write("evaluating")
-    EventsWriter(job.run_dir.path).write_message(phase="a phase of a callback")
+    append_event(job.run_dir.path, PhaseStart(Phase.EVALUATING))
+    append_event(job.run_dir.path, PhaseStart("a phase of a callback"))
     memory = explain_error(torch.OutOfMemoryError("CUDA out of memory."), job, where="rank 1 on b")
     assert "rank 1 on b: out of GPU memory while evaluating" in str(memory)
     unknown = ValueError("a shape")

@@ -11,11 +11,12 @@ from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.errors import ClusterError, TrainingError
 from raylm.runs.control import STOP_FILE
-from raylm.runs.metrics import Phase, read_events
+from raylm.runs.events import Phase, read_events
 from raylm.runs.run_dir import RunDir
 from raylm.trainer.job import Resources, WorkerJob
-from raylm.training.launch.ray_train import _select_backend, _StartTimeout, configure_trainer, supervise
+from raylm.training.launch.ray_train import _select_backend, _StartTimeout, configure_trainer, guard
 from tests.support.conversations import PAIRS, WriteDataset
+from tests.support.history import connect
 from tests.support.ray_head import BIN, head_node
 from tests.support.waiting import wait_until
 from tests.support.worker_data import GivenData
@@ -30,7 +31,7 @@ def test_only_a_cluster_s_dashboard_is_asked_about_the_controller(
     monkeypatch.setattr("raylm.training.launch.ray_train.is_on_cluster", lambda: on_cluster)
     config = load_config(TrainConfig, {"model.path": "m", "data.train": "d"})
     trainer = TorchTrainer(print)
-    with supervise(trainer, SimpleNamespace(config=config, run_dir=RunDir(tmp_path))):
+    with guard(trainer, SimpleNamespace(config=config, run_dir=RunDir(tmp_path))):
         names = {type(callback).__name__ for callback in trainer._create_default_callbacks()}
     assert ("PlacementGroupCleanerCallback" in names) == on_cluster
 
@@ -40,7 +41,7 @@ def test_the_wait_for_resources_is_reported_and_limited(tmp_path: Path) -> None:
 
     config = load_config(TrainConfig, {"model.path": "m", "data.train": "d"})
     job: Any = SimpleNamespace(config=config, run_dir=RunDir(tmp_path), resources=Resources(1, 2, use_gpu=True))
-    timeout = _StartTimeout(job)
+    timeout = _StartTimeout(job, connect(job.run_dir))
     callback = make_controller_callback(timeout.update)
     callback.after_controller_state_update(None, InitializingState())
     assert not read_events(tmp_path)
@@ -109,7 +110,7 @@ def arguments(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> dict[str, Any]
     monkeypatch.setattr("ray.put", lambda value: value)  # it would start Ray
     config = load_config(TrainConfig, {"model.path": "m", "data.train": "d", "cluster": CLUSTER})
     job = WorkerJob(config, RunDir(tmp_path), 1, (1,), None, resources=Resources((2, 4), 3, True, 0.5))
-    return configure_trainer(job, GivenData())
+    return configure_trainer(job, GivenData(), connect(job.run_dir))
 
 
 def test_the_cluster_section_reaches_ray_train(arguments: dict[str, Any], tmp_path: Path) -> None:
@@ -140,7 +141,9 @@ def test_ray_train_restarts_lost_workers_but_not_after_an_error_that_would_recur
     with pytest.raises(TrainingError):
         on_error.after_exception(None, {0: TrainingError("step 1", "the loss is nan.")})
     on_error.after_exception(None, {0: NodeDiedError("preempted")})
-    assert [event["phase"] for event in read_events(tmp_path)] == [Phase.RESTARTING_WORKERS]
+    phase, message = read_events(tmp_path)
+    assert phase["phase"] == Phase.RESTARTING_WORKERS
+    assert "preempted" in message["warning"]
 
 
 def test_ray_train_waits_no_longer_than_the_start_timeout(arguments: dict[str, Any]) -> None:

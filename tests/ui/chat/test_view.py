@@ -14,7 +14,7 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 from raylm.config.ui import UiConfig
 from raylm.models.files.export_record import find_record
 from raylm.models.template_defaults import set_default_system
-from raylm.runs.metrics import read_start_time
+from raylm.runs.events import read_start_time
 from raylm.ui.app import create_app
 from tests.support.tiny_model import build_thinking_model, memorize, set_default_sampling
 from tests.support.waiting import wait_until

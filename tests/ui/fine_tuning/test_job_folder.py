@@ -13,7 +13,11 @@ import pytest
 from raylm.config.load import read_yaml
 from raylm.errors import ErrorReport
 from raylm.runs.attempts import Attempt, append_attempt
-from raylm.runs.metrics import EventsWriter
+from raylm.runs.events import (
+    Phase,
+    PhaseStart,
+    append_event,
+)
 from raylm.storage.locks import lock_file
 from raylm.ui.fine_tuning.job_folder import JobFolder
 from tests.reports.pages.parsing import Page
@@ -73,7 +77,7 @@ def test_another_run_in_the_directory_is_no_success(job: JobFolder, tmp_path: Pa
     error = ErrorReport("RunDirError", "mine", "contains another run.")
     job.locate_result(1).write_text(f"a library's line\n7\n{json.dumps({'error': asdict(error)})}\n")
     assert job.find_outcome(2) == ("failed", "mine: contains another run.")
-    EventsWriter(run).write("done")
+    append_event(run, PhaseStart(Phase.DONE))
     assert job.find_outcome(None) == ("succeeded", "")
 
 
@@ -110,7 +114,7 @@ def test_the_page_shows_the_job_until_the_command_line_continues_its_run(job: Jo
         job.append("paused")
         assert read_states() == ("stopped", ["stopped", "Resume"])
         append_attempt(run, Attempt(1, 1, 100, read_yaml(run / "config.yaml"), {}, time=time.time() + 1))
-        EventsWriter(run).write("done")
+        append_event(run, PhaseStart(Phase.DONE))
         assert read_states() == ("done", ["done", "base"])
 
 

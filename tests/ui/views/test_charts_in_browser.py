@@ -10,10 +10,10 @@ from playwright.sync_api import Page, expect
 import raylm
 from raylm.reports.pages.charts import MAX_POINTS
 from raylm.reports.run_report import write_run_report
-from raylm.runs.metrics import MetricsWriter
 from raylm.tuning.ranking import build_ranking
 from raylm.tuning.report import write_sweep_report
 from raylm.tuning.trials import Trial, TrialReport, locate_trial, write_trial
+from tests.support.history import write_metrics
 from tests.support.ports import free_port
 from tests.ui.browser import click_point, locate_point, open_page
 from tests.ui.folders import write_run
@@ -42,9 +42,7 @@ def test_a_long_run_keeps_its_spike_and_shows_every_step_after_a_zoom(tmp_path: 
         click_point(page, SPIKE)
         expect(page.get_by_role("dialog")).to_contain_text("Step 61,234 of long")
         page.keyboard.press("Escape")
-        metrics = MetricsWriter(run, start_step=100_000)
-        metrics.write(100_001, {"train/loss": 1.5})
-        metrics.close()
+        write_metrics(run, 100_001, {"train/loss": 1.5})
         page.wait_for_function("() => document.querySelector('.chart').data[0].x.at(-1) === 100001")
         x, y = locate_point(page, SPIKE)
         page.mouse.move(x - 5, y + 50)

@@ -1,7 +1,6 @@
 """The views of runs, sweeps and evaluations, compared with the files that they read."""
 
 import json
-from contextlib import closing
 from dataclasses import asdict
 from pathlib import Path
 
@@ -13,13 +12,19 @@ from raylm.data.duplicates.search import DuplicateExample, NearDuplicates
 from raylm.evaluation.run import compare_folders
 from raylm.models.files.export_record import RECORD_FILE, ExportRecord
 from raylm.runs.checkpoints.layout import META_FILE, CheckpointMeta, format_checkpoint_name
-from raylm.runs.metrics import EventsWriter, MetricsWriter
+from raylm.runs.events import (
+    Message,
+    Phase,
+    PhaseStart,
+    append_event,
+)
 from raylm.runs.run_dir import MARKER, RunDir
 from raylm.storage.locks import lock_file
 from raylm.tuning.trials import Trial, TrialReport, write_trial
 from raylm.ui.app import create_app
 from tests.evaluation.support import store_duplicates
 from tests.reports.pages.parsing import NASTY, Page
+from tests.support.history import write_end, write_metrics
 from tests.ui.commands.support import write_exported_run
 from tests.ui.folders import write_run
 
@@ -52,9 +57,7 @@ def test_the_list_follows_a_run_until_its_process_ends(client: TestClient, folde
     run = write_run(folder / "second", [5], last_phase="training")
     with lock_file(run / MARKER):
         assert list_runs(client) == {"team/first": ["done", "loss 2", "2"], "second": ["running", "loss 5", "1"]}
-        metrics = MetricsWriter(run, start_step=1)
-        metrics.write(2, {"train/loss": 4, "train/step_s": 2.0})
-        metrics.close()
+        write_metrics(run, 2, {"train/loss": 4, "train/step_s": 2.0})
         assert list_runs(client)["second"] == ["running", "loss 4", "2"]
         rows = show(client, "run", name="second").rows()
         assert (rows["step"], rows["time left"]) == (["2 of 100"], ["3:16"])
@@ -68,10 +71,9 @@ def test_the_list_follows_a_run_until_its_process_ends(client: TestClient, folde
 
 def test_a_finished_run_shows_its_progress_and_suggests_a_chat(client: TestClient, folder: Path) -> None:
     run = write_exported_run(folder / "run")
-    metrics = MetricsWriter(run, start_step=0)
+    (run / "metrics.jsonl").unlink(missing_ok=True)
     for step, loss in enumerate([3.5, 2.5, 1.5]):
-        metrics.write(step, {"eval/loss": loss})
-    metrics.close()
+        write_metrics(run, step, {"eval/loss": loss})
     page = show(client, "run", name="run")
     assert page.rows()["validation loss, steps 0 and 2"] == ["3.5 → 1.5"]
     assert [button["data-post"] for button in page.find("button") if button.get("class")] == [
@@ -85,7 +87,7 @@ def test_a_finished_run_says_where_its_model_is_and_how_to_serve_it(client: Test
     assert f"{run}/export" in text
     assert f"raylm serve '{run}'" in text
     write_run(folder / "no-export", [1])
-    EventsWriter(run).write("training")
+    append_event(run, PhaseStart(Phase.TRAINING))
     for name in ("my run", "no-export"):
         assert "raylm serve" not in show(client, "run", name=name).text
 
@@ -94,10 +96,10 @@ def test_the_list_averages_the_loss_up_to_the_exported_step(client: TestClient, 
     run = write_run(folder / "run", [9, 8, 7, 4, 5, 0])
     (run / "export").mkdir()
     (run / "export" / RECORD_FILE).write_text(json.dumps(asdict(ExportRecord(step=4))))
-    EventsWriter(run).write("done", model=str(run / "export"))
-    EventsWriter(run).write_message(info="from a later command")
+    write_end(run, str(run / "export"))
+    append_event(run, Message(info="from a later command"))
     assert list_runs(client)["run"] == ["done", "loss 5.5", "6"]
-    EventsWriter(run).write("training")  # resumed
+    append_event(run, PhaseStart(Phase.TRAINING))  # resumed
     with lock_file(run / MARKER):
         assert list_runs(client)["run"][1] == "loss 3"
 
@@ -107,13 +109,12 @@ def test_the_list_does_not_give_an_export_the_untrained_loss(
     client: TestClient, folder: Path, exported_step: int, result: str
 ) -> None:
     run = write_run(folder / "run", [])
-    with closing(MetricsWriter(run, start_step=0)) as metrics:
-        metrics.write(0, {"eval/loss": 9})
-        metrics.write(2, {"train/loss": 8})
-        metrics.write(3, {"eval/loss": 1})
+    write_metrics(run, 0, {"eval/loss": 9})
+    write_metrics(run, 2, {"train/loss": 8})
+    write_metrics(run, 3, {"eval/loss": 1})
     (run / "export").mkdir()
     (run / "export" / RECORD_FILE).write_text(json.dumps(asdict(ExportRecord(step=exported_step))))
-    EventsWriter(run).write("done", model=str(run / "export"))
+    write_end(run, str(run / "export"))
     assert list_runs(client)["run"][1] == result
 
 
@@ -121,9 +122,8 @@ def test_the_list_does_not_give_an_export_the_untrained_loss(
 def test_the_page_leads_with_the_exported_steps_loss(client: TestClient, folder: Path, last_phase: str) -> None:
     """The export comes after the run's last event, as it does for a sweep's best trial or a killed run."""
     run = write_run(folder / "run", [], last_phase=last_phase)
-    with closing(MetricsWriter(run, start_step=0)) as metrics:
-        for step, loss in enumerate([3.2, 1.1, 3.6]):
-            metrics.write(step, {"eval/loss": loss})
+    for step, loss in enumerate([3.2, 1.1, 3.6]):
+        write_metrics(run, step, {"eval/loss": loss})
     (run / "export").mkdir()
     ExportRecord(step=1, last_step=1).write(run / "export")
     assert show(client, "run", name="run").rows()["validation loss, steps 0 and 1"] == ["3.2 → 1.1"]
@@ -136,10 +136,9 @@ def test_the_page_leads_with_the_exported_steps_loss(client: TestClient, folder:
 
 def test_step_0_is_never_the_result_of_a_stopped_run(client: TestClient, folder: Path) -> None:
     run = write_run(folder / "run", [], last_phase="stopped")
-    with closing(MetricsWriter(run, start_step=0)) as metrics:
-        metrics.write(0, {"eval/loss": 9})
-        for step in range(1, 5):
-            metrics.write(step, {"train/loss": 9 - step})
+    write_metrics(run, 0, {"eval/loss": 9})
+    for step in range(1, 5):
+        write_metrics(run, step, {"train/loss": 9 - step})
     assert list_runs(client)["run"][1] == show(client, "compare", run="run").rows()["result"][0] == "loss 5.5"
     rows = show(client, "run", name="run").rows()
     assert {label: value for label, value in rows.items() if "loss" in label} == {
@@ -149,9 +148,9 @@ def test_step_0_is_never_the_result_of_a_stopped_run(client: TestClient, folder:
 
 
 def test_a_later_message_does_not_hide_a_model_in_a_bucket(client: TestClient, folder: Path) -> None:
-    events = EventsWriter(write_run(folder / "run", [3]))
-    events.write("done", model="s3://data/run/export")
-    events.write_message(info="from a later command")
+    run = write_run(folder / "run", [3])
+    write_end(run, "s3://data/run/export")
+    append_event(run, Message(info="from a later command"))
     assert "s3://data/run/export" in show(client, "run", name="run").text
 
 
@@ -159,7 +158,7 @@ def test_a_damaged_export_does_not_break_the_list(client: TestClient, folder: Pa
     run = write_run(folder / "run", [3])
     (run / "export").mkdir()
     (run / "export" / RECORD_FILE).write_text(json.dumps(asdict(ExportRecord()) | {"step": "x"}))
-    EventsWriter(run).write("done", model=str(run / "export"))
+    write_end(run, str(run / "export"))
     assert list_runs(client)["run"][1] == "loss 3"
 
 
@@ -172,14 +171,14 @@ def test_the_list_names_the_data(client: TestClient, folder: Path, file: str, na
 def test_a_refused_start_does_not_change_the_state_of_a_run(client: TestClient, folder: Path) -> None:
     run = RunDir(write_run(folder / "run", [1]))
     run.start.mkdir()
-    EventsWriter(run.start).write("tokenizing")
+    append_event(run.start, PhaseStart(Phase.TOKENIZING))
     with lock_file(run.path / MARKER):
         assert show(client, "run", name="run").text.split()[:3] == ["run", "running", "tokenizing"]
     assert show(client, "run", name="run").text.split()[:2] == ["run", "done"]
 
 
 def test_a_run_from_the_command_line_shows_its_events_as_a_log(client: TestClient, folder: Path) -> None:
-    EventsWriter(write_run(folder / "run", [1])).write_message(warning=NASTY)
+    append_event(write_run(folder / "run", [1]), Message(warning=NASTY))
     assert f"warning: {NASTY}" in show(client, "run", name="run").text
 
 
@@ -283,8 +282,8 @@ def test_nothing_outside_of_the_folder_is_read(client: TestClient, folder: Path,
 
 def test_details_are_loaded_again_when_the_state_changes(client: TestClient, folder: Path) -> None:
     run = write_run(folder / "run", [1], last_phase="training")
-    EventsWriter(run).write_message(warning=NASTY)
+    append_event(run, Message(warning=NASTY))
     (before,) = show(client, "run", name="run").find("raylm-later")
     assert NASTY in Page(client.get(f"/{before['data-src']}").text).text
-    EventsWriter(run).write("done")
+    append_event(run, PhaseStart(Phase.DONE))
     assert show(client, "run", name="run").find("raylm-later") != [before]

@@ -1,0 +1,56 @@
+"""A channel keeps its events until the supervisor has them."""
+
+import errno
+import pickle
+from pathlib import Path
+
+import pytest
+
+from raylm.runs.events import Message, Phase, PhaseStart, read_events
+from raylm.runs.run_dir import RunDir
+from raylm.trainer.channel import Channel
+from raylm.trainer.supervisor import Batch, Request
+from raylm.training.supervisor import RunSupervisor
+from tests.support.history import connect
+
+
+def test_only_rank_0_shows_its_phase_but_each_knows_its_own(tmp_path: Path) -> None:
+    channels = [connect(RunDir(tmp_path), rank) for rank in (0, 1)]
+    for channel, phase in zip(channels, (Phase.SAVING, Phase.EVALUATING), strict=True):
+        channel.send(PhaseStart(phase))
+        channel.send(PhaseStart("a callback's own"))
+    assert [event["phase"] for event in read_events(tmp_path)] == [Phase.SAVING, "a callback's own"]
+    assert [channel.phase for channel in channels] == [Phase.SAVING, Phase.EVALUATING]
+
+
+def test_events_outlast_a_full_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def fail(*_: object) -> None:
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    channel = connect(RunDir(tmp_path))
+    channel.send(Message(info="before"))
+    with monkeypatch.context() as patch:
+        patch.setattr("raylm.training.supervisor.append_line", fail)
+        for text in ("first", "second"):
+            with pytest.raises(OSError, match="No space"):
+                channel.send(Message(info=text))
+    channel.flush()
+    assert [event["info"] for event in read_events(tmp_path)] == ["before", "first", "second"]
+
+
+def test_a_signal_handler_can_log_in_the_middle_of_a_flush(tmp_path: Path) -> None:
+    class Interrupted(RunSupervisor):
+        def receive(self, batch: Batch) -> Request:
+            if batch.number == 0:
+                channel.send(Message(info="stopping"))
+            return super().receive(batch)
+
+    channel = Channel(Interrupted(RunDir(tmp_path)))
+    channel.send(Message(info="training"))
+    channel.close()
+    assert [event["info"] for event in read_events(tmp_path)] == ["training", "stopping"]
+
+
+def test_a_supervisor_in_this_process_cannot_be_copied_to_another(tmp_path: Path) -> None:
+    with pytest.raises(TypeError):
+        pickle.dumps(connect(RunDir(tmp_path)).send)
