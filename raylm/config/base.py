@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Mapping
 from enum import Flag, auto
 from functools import cache
 from types import EllipsisType, NoneType
-from typing import Annotated, Any, ClassVar, Literal, TypeVar, get_args, get_origin
+from typing import Annotated, Any, ClassVar, Literal, Self, TypeVar, get_args, get_origin
 
 from pydantic import (
     AfterValidator,
@@ -154,7 +154,7 @@ def map_values(value: Any, change: Callable[[Any], Any]) -> Any:
         return {key: map_values(item, change) for key, item in value.items()}
     if isinstance(value, BaseConfig):
         fields = {name: map_values(getattr(value, name), change) for name in value.model_fields_set}
-        return value.model_copy(update=fields)
+        return value.replace(fields)
     return change(value)
 
 
@@ -229,6 +229,26 @@ class BaseConfig(BaseModel):
         if takes_list(types):
             value = wrap_single_item(value, cls.model_fields[name].annotation)
         return read_scalars(value, types)
+
+    def replace(self, changes: Mapping[str, Any]) -> Self:
+        """Returns a copy with new values for dotted keys, as in `config.replace({"training.resume": "auto"})`.
+
+        Values aren't validated, so this is for values that raylm chose. Users' values go through `load_config`. Each
+        changed setting, and each section on the way to it, counts as set in `model_fields_set`.
+
+        Raises:
+            AssertionError: A key isn't a field, or leads through something that isn't a section, such as None.
+        """
+        fields: dict[str, Any] = {}
+        for key, value in changes.items():
+            name, dot, inner_key = key.partition(".")
+            assert name in type(self).model_fields, f"{type(self).__name__} has no field {name!r}"
+            if dot:
+                section = fields.get(name, getattr(self, name))
+                assert isinstance(section, BaseConfig), f"can't set {key}: {name} is a {type(section).__name__}"
+                value = section.replace({inner_key: value})
+            fields[name] = value
+        return self.model_copy(update=fields)
 
 
 OptionalSection = Annotated[ValueT, Field(exclude_if=lambda section: not section.model_fields_set)]

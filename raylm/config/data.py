@@ -147,7 +147,7 @@ def _add_columns(sources: tuple[SourceConfig, ...], info: ValidationInfo) -> tup
         for source in sources:
             if keys := [key for key in columns if source.columns.get(key, columns[key]) != columns[key]]:
                 raise ValueError(f"columns.{keys[0]} conflicts with a dataset's own `columns`. Remove one of them")
-        return tuple(source.model_copy(update={"columns": source.columns | columns}) for source in sources)
+        return tuple(source.replace({"columns": source.columns | columns}) for source in sources)
     return sources
 
 

@@ -193,7 +193,7 @@ class EvaluateConfig(BatchSamplingConfig, InferenceConfig):
 
     def for_model(self, planned: InferenceConfig) -> Self:
         """Returns the settings for scoring one model, without the others' URLs, which may hold secrets."""
-        return self.model_copy(update={**dict(planned), "against": None, "judge": None})
+        return self.replace({**dict(planned), "against": None, "judge": None})
 
     @property
     def has_server(self) -> bool:

@@ -178,7 +178,7 @@ def map_setting(value: Any, key: str, change: Callable[[Any], object]) -> Any:
     name, _, inner_key = key.partition(".")
     old = getattr(value, name)
     new = map_setting(old, inner_key, change)
-    return value if new == old else value.model_copy(update={name: new})  # an update would count as set by the user
+    return value if new == old else value.replace({name: new})  # an update would count as set by the user
 
 
 def _has_mark(annotation: object, marks: Mark) -> bool:

@@ -41,7 +41,7 @@ class NodeSelectionConfig(BaseConfig):
         """Returns a copy with the parent's `accelerator_type` and `label_selector`, unless either is already set."""
         if self.accelerator_type or self.label_selector:
             return self
-        return self.model_copy(update={name: getattr(parent, name) for name in NodeSelectionConfig.model_fields})
+        return self.replace({name: getattr(parent, name) for name in NodeSelectionConfig.model_fields})
 
 
 class ActorPlacementConfig(NodeSelectionConfig):

@@ -159,7 +159,7 @@ class RolloutConfig(ActorPlacementConfig):
         """Returns a copy whose engines and reward sources inherit the parent's node selection, unless they have their
         own."""
         rewards = tuple(source.inherit_nodes(parent) for source in self.rewards)
-        return super().inherit_nodes(parent).model_copy(update={"rewards": rewards})
+        return super().inherit_nodes(parent).replace({"rewards": rewards})
 
     @field_validator("engine")
     @classmethod

@@ -1,6 +1,6 @@
 """A training run's configuration, and the checks that span its sections."""
 
-from typing import Any, Literal, Self
+from typing import Any, Self
 
 from pydantic import model_validator
 
@@ -10,7 +10,7 @@ from raylm.config.evaluation import PeriodicEvaluationConfig
 from raylm.config.metrics import MetricsConfig
 from raylm.config.objective import LABELED, PAIRS, SUPERVISED, ObjectiveConfig
 from raylm.config.rollout import RolloutConfig
-from raylm.config.shared import ClusterConfig, ModelConfig, NumWorkers, RunConfig
+from raylm.config.shared import ClusterConfig, ModelConfig, RunConfig
 from raylm.config.trainer import (
     AUTO_SCHEDULE,
     METHODS,
@@ -352,23 +352,12 @@ class TrainConfig(BaseConfig):
             return self.training.early_stopping_patience is not None
         return self.export.which == "best"
 
-    def replace_checkpointing(self, setting: bool | Literal["offload"]) -> Self:
-        """Returns a copy with this value of `training.gradient_checkpointing`."""
-        training = self.training.model_copy(update={"gradient_checkpointing": setting})
-        return self.model_copy(update={"training": training})
-
-    def replace_layout(self, num_workers: NumWorkers, strategy: str, micro_batch_tokens: int | Literal["auto"]) -> Self:
-        """Returns a copy with these values of the settings that `auto` fits to the machines."""
-        cluster = self.cluster.model_copy(update={"num_workers": num_workers})
-        training = self.training.model_copy(update={"strategy": strategy, "micro_batch_tokens": micro_batch_tokens})
-        return self.model_copy(update={"cluster": cluster, "training": training})
-
     def replace_auto(self, **values: float | None) -> Self:
         """Returns a copy with these values for the `training` settings that are `auto`."""
         training = self.training
         chosen = {name: value for name, value in values.items() if value and getattr(training, name) == "auto"}
         unlimited = {"num_epochs": None} if training.num_epochs == "auto" and training.max_steps else {}
-        return self.model_copy(update={"training": training.model_copy(update=chosen | unlimited)})
+        return self.replace({"training": training.replace(chosen | unlimited)})
 
     def restore_auto(self, requested: "TrainConfig") -> Self:
         """Returns a copy that says `auto` wherever `requested` does."""
@@ -376,8 +365,8 @@ class TrainConfig(BaseConfig):
         for name, section in self:
             original = getattr(requested, name)
             if section != original:
-                sections[name] = section.model_copy(update={key: value for key, value in original if value == "auto"})
-        return self.model_copy(update=sections)
+                sections[name] = section.replace({key: value for key, value in original if value == "auto"})
+        return self.replace(sections)
 
     @property
     def shards_weights(self) -> bool:

@@ -88,7 +88,7 @@ class FileDataset:
 
     def with_settings(self, **settings: Any) -> "FileDataset":
         """Returns a copy with other `data` settings, which aren't validated."""
-        return self.copy_with(config=self.config.model_copy(update=settings))
+        return self.copy_with(config=self.config.replace(settings))
 
     def copy_with(self, **changes: Any) -> "FileDataset":
         """Like `dataclasses.replace`, but the copy doesn't load the same tokenizer again."""

@@ -64,11 +64,11 @@ def resolve_thinking(
     logger.info("thinking is %s because %s (to override, set chat_template_kwargs.%s)", state, reason, switch.name)
     if value == find_switch_default(template, switch):
         return config
-    return config.model_copy(update={"data": _set_switch(data, switch, value)})
+    return config.replace({"data": _set_switch(data, switch, value)})
 
 
 def _set_switch(data: DataConfig, switch: ThinkingSwitch, value: TemplateValue) -> DataConfig:
-    return data.model_copy(update={"chat_template_kwargs": {**data.chat_template_kwargs, switch.name: value}})
+    return data.replace({"chat_template_kwargs": {**data.chat_template_kwargs, switch.name: value}})
 
 
 def _affects_first_rows(switch: ThinkingSwitch, dataset: FileDataset) -> bool:

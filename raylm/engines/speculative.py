@@ -125,7 +125,7 @@ def make_draft_path_absolute(config: SpeculationConfig) -> SpeculationConfig:
     if config.model is None:
         return config
     resolve_commit(config.model)  # updates the cached branch
-    return config.model_copy(update={"model": locate_model(config.model).path})
+    return config.replace({"model": locate_model(config.model).path})
 
 
 def fetch_draft(config: SpeculationConfig | None, engine: Mapping[str, Any]) -> SpeculationConfig | None:
@@ -134,7 +134,7 @@ def fetch_draft(config: SpeculationConfig | None, engine: Mapping[str, Any]) -> 
 
     if config is None or config.model is None:
         return config
-    return config.model_copy(update={"model": resolve_engine_folder(config.model, engine, is_draft=True)})
+    return config.replace({"model": resolve_engine_folder(config.model, engine, is_draft=True)})
 
 
 def _has_mtp_layers(model_config: Mapping[str, Any]) -> bool:

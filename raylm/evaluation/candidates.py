@@ -69,7 +69,7 @@ def locate_models(config: EvaluateConfig) -> list[EnginePlan]:
     is_other_server = config.is_server and parse_server_address(config.model) != parse_server_address(config.against)
     key = config.against_api_key_env or (None if is_other_server else config.api_key_env)
     changes = {"model": config.against, "adapter": None, "revision": None, "api_key_env": key}
-    return [_share_image_options(locate_engine(config.model_copy(update=changes)), new), new]
+    return [_share_image_options(locate_engine(config.replace(changes)), new), new]
 
 
 def inspect_model(config: EvaluateConfig, plan: EnginePlan, *, is_scored: bool) -> Candidate:
@@ -119,7 +119,7 @@ def limit_answers(config: EvaluateConfig, job: Job, candidates: Sequence[Candida
     )
     logger.info("%s: answers get max_tokens=%d", job.name, max_tokens)
     questions = add_stop_strings(config, job, [plan.config for plan in plans])
-    return replace(job, rows=questions, task=task.model_copy(update={"max_tokens": max_tokens}))
+    return replace(job, rows=questions, task=task.replace({"max_tokens": max_tokens}))
 
 
 def plan_candidates(
@@ -144,7 +144,7 @@ def check_image_support(candidate: Candidate, jobs: Sequence[Job], sampling: Sam
         return
     planned = candidate.plan.config
     message: Message = {"role": "user", "content": f"{IMAGE_MARK}Say hi.", "images": question.images[:1]}
-    request = Request([message], sampling.model_copy(update={"max_tokens": _TRIAL_TOKENS}), file=question.file)
+    request = Request([message], sampling.replace({"max_tokens": _TRIAL_TOKENS}), file=question.file)
     result: object
     if planned.is_server:
         with closing(ServerBackend(planned, key_setting=candidate.key_setting)) as server:
@@ -167,7 +167,7 @@ def _count_needed_tokens(config: EvaluateConfig, job: Job, task: TaskConfig) -> 
 
 def _locate_starting_model(config: EvaluateConfig, new: EnginePlan) -> EnginePlan | None:
     if config.adapter and not config.is_server:
-        return locate_engine(config.model_copy(update={"adapter": None, "rope": new.config.rope}))
+        return locate_engine(config.replace({"adapter": None, "rope": new.config.rope}))
     if new.model is None or not (new.model.run or new.model.base):
         return None
     try:
@@ -177,7 +177,7 @@ def _locate_starting_model(config: EvaluateConfig, new: EnginePlan) -> EnginePla
         warn_once(logger, f"No comparison, unless you set against. {error.where}: {error.problem}")
         return None
     changes = {"model": start.base, "adapter": start.adapter, "revision": start.base_revision}
-    old = locate_engine(config.model_copy(update={**changes, "rope": config.rope or new.record.rope}))
+    old = locate_engine(config.replace({**changes, "rope": config.rope or new.record.rope}))
     return old if _is_reward_model(old.config) == _is_reward_model(new.config) else None
 
 
@@ -189,7 +189,7 @@ def _share_image_options(old: EnginePlan, new: EnginePlan) -> EnginePlan:
         return old
     options = new.record.image_processor | new.config.image_processor
     logger.info("both models get image_processor=%s", options)
-    return replace(old, config=old.config.model_copy(update={"image_processor": options}))
+    return replace(old, config=old.config.replace({"image_processor": options}))
 
 
 def _is_reward_model(config: InferenceConfig) -> bool:
@@ -209,7 +209,7 @@ def _share_prompt(
         "template": _choose_old_template(config, explicit.template, old, new, jobs),
         "chat_template_kwargs": variables if old.accepts_template_variables else explicit.chat_template_kwargs,
     }
-    return old.plan.use_prompt(config.model_copy(update=changes))
+    return old.plan.use_prompt(config.replace(changes))
 
 
 def _choose_old_template(config: EvaluateConfig, own: str, old: Candidate, new: Candidate, jobs: Sequence[Job]) -> str:

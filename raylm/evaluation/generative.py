@@ -53,7 +53,7 @@ def build_requests(config: EvaluateConfig, model: InferenceConfig, job: Job) -> 
     assert task is not None
     # An engine would stop within a chat's thinking, and `finished` needs to know what ended the answer.
     stop = () if task.chat or "finished" in config.metrics else task.stop + config.stop
-    sampling = config.model_copy(update={"max_tokens": task.max_tokens, "stop": stop})
+    sampling = config.replace({"max_tokens": task.max_tokens, "stop": stop})
     requests = {}
     for question in job.rows:
         (prompt,) = question.prompts

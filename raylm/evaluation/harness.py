@@ -66,14 +66,14 @@ def read_task(
             "choices": "choices",
             "per_character": task.per_character or _find_accuracy_metric(first) == "acc_norm",
         }
-        return task.model_copy(update=changes), [], questions
+        return task.replace(changes), [], questions
     options = first.config.generation_kwargs
     stop = options.get("until") or ()
     changes = {
         "stop": (stop,) if isinstance(stop, str) else tuple(stop),
         "max_tokens": task.max_tokens or options.get("max_gen_toks", 256),
     }
-    return task.model_copy(update=changes), [], questions
+    return task.replace(changes), [], questions
 
 
 def _load_harness_tasks(name: str, task: str, folder: str | None) -> list["ConfigurableTask"]:

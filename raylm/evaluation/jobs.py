@@ -145,7 +145,7 @@ def read_dataset_jobs(config: EvaluateConfig, folder: str | None = None, model: 
         if is_plain and config.template not in (AUTO, PLAIN):
             logger.warning("%s: template isn't used, because %s", format_path(source.path), BARE_ROWS)
         if config.rewards or config.scores_answers or config.judge:
-            answer_config = config.model_copy(update={"template": PLAIN}) if is_plain else config
+            answer_config = config.replace({"template": PLAIN}) if is_plain else config
             job = _build_generative_job(answer_config, source, files, source_rows)
         if config.judge:
             jobs.append(replace(job, name=f"{job.name}-judged", is_judged=True))

@@ -53,9 +53,9 @@ class Judge:
         except ConfigError as error:
             raise ConfigError(f"judge.{error.where}", error.problem, error.remedy) from None
         inherited = {"cluster_address", "use_gpu", *ACTOR_PLACEMENT_KEYS} - config.judge.model_fields_set
-        located = locate_engine(config.judge.model_copy(update=config.model_dump(include=inherited)))
+        located = locate_engine(config.judge.replace(config.model_dump(include=inherited)))
         max_tokens = choose_max_tokens(config.judge.max_tokens, [located])
-        self._config = config.judge.model_copy(update={"max_tokens": max_tokens})
+        self._config = config.judge.replace({"max_tokens": max_tokens})
         self._jobs = [job for job in jobs if job.is_judged]
         num_requests = 2 * sum(len(job.rows) for job in self._jobs)
         (plan,) = complete_plans([located], GenerationLoad(num_requests, num_requests * max_tokens))

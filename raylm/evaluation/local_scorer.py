@@ -97,7 +97,7 @@ class LocalScorer(LoglikelihoodScorer):
             make_command_model_use(model_config, config.max_model_len, scores=self._is_reward_model)
         )
         max_seq_len = config.max_model_len or get_max_positions(pretrained_config) or MAX_FORWARD_TOKENS
-        source = locate_tokenizer(model_config.model_copy(update={"path": files or model_config.path}))
+        source = locate_tokenizer(model_config.replace({"path": files or model_config.path}))
         self._use_tokenizer(source, max_seq_len, needs_chat=needs_chat, text_only=False)
         self._image_reader = BatchReader(model_config)
 

@@ -118,7 +118,7 @@ class Measurement:
         if self._candidate.server_scorer:
             yield partial(itertools.starmap, self._candidate.server_scorer.score)
             return
-        planned = self._plan.config.model_copy(update={"backend": "transformers", "engine": {}})
+        planned = self._plan.config.replace({"backend": "transformers", "engine": {}})
         config = self._config.for_model(planned)
         files = list_dataset_files(self._scores)
         needs_chat = has_chat_task(self._scores)
@@ -190,5 +190,5 @@ def _look_up(entry: CacheEntry[Completion | Refusal], row: int, request: Request
 
 
 def _identify(row: int, request: Request, max_tokens: int | None) -> int:
-    sampling = request.sampling.model_copy(update={"max_tokens": max_tokens})
+    sampling = request.sampling.replace({"max_tokens": max_tokens})
     return int(compute_key(row, replace(request, sampling=sampling)), 16)

@@ -102,17 +102,18 @@ def add_evaluation_to_run(
         return
     run = parse_path(model.run)
     has_users_rows = bool(explicit.data or explicit.tasks or explicit.suite)
-    evaluation = RunEvaluation(
-        step=model.step,
-        verdicts=_list_verdicts(results),
-        answers=[_split_cells(cells) for rows in answers.values() for cells in rows[:_MAX_RUN_ANSWERS]],
-        report=os.path.relpath(report.resolve().parent, run.resolve()) if isinstance(run, Path) else "",
-    )
+    first_answers = [_split_cells(cells) for rows in answers.values() for cells in rows[:_MAX_RUN_ANSWERS]]
     try:
         is_own_folder = isinstance(run, Path) and run.stat().st_uid == os.geteuid()
+        evaluation = RunEvaluation(
+            step=model.step,
+            verdicts=_list_verdicts(results),
+            answers=first_answers if is_own_folder else [],
+            report=os.path.relpath(report.resolve().parent, run.resolve()) if isinstance(run, Path) else "",
+        )
         is_overwritten = read_start_time(run) != model.ancestors[0].started
         if (is_own_folder or not has_users_rows) and not is_overwritten:
-            update_run_report(model.run, evaluation if is_own_folder else evaluation.model_copy(update={"answers": []}))
+            update_run_report(model.run, evaluation)
     except (RaylmError, OSError, ValueError) as error:
         logger.warning("The results couldn't be added to the run's own report: %s", error)
 

@@ -139,7 +139,7 @@ def run_evaluation(explicit: EvaluateConfig) -> EvaluationResult:
     record = plans[-1].record
     keeps_text_bare = record.has_rewards and not record.wants_chat  # backends still add the system prompt to chats
     system = explicit.system if keeps_text_bare else config.system
-    pinned = config.model_copy(update={"revision": new_config.revision, "system": system})
+    pinned = config.replace({"revision": new_config.revision, "system": system})
     jobs += read_dataset_jobs(pinned, tokenizer_folders[-1], None if config.is_server else new_config.model)
     check_jobs(config, jobs)
     jobs = [add_digests(config, job, tokenizer_folders) for job in jobs]

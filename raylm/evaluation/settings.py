@@ -51,13 +51,13 @@ def add_exported_system(config: EvaluateConfig, tokenizer_folder: str | None) ->
     """Makes the new model's exported system prompt the default, so that both models get the same prompts."""
     if config.system or not tokenizer_folder:  # an empty one wouldn't stop the export's template from adding its own
         return config
-    return config.model_copy(update={"system": find_record(tokenizer_folder).system})
+    return config.replace({"system": find_record(tokenizer_folder).system})
 
 
 def _add_row_settings(config: EvaluateConfig, run: TrainConfig) -> EvaluateConfig:
     defaults = run.data.model_dump(include={"template", "loss_on", *INHERITED_SETTINGS} - config.model_fields_set)
     variables = run.data.template_options | config.chat_template_kwargs
-    return config.model_copy(update={**defaults, "chat_template_kwargs": variables})
+    return config.replace({**defaults, "chat_template_kwargs": variables})
 
 
 def _add_online_settings(config: EvaluateConfig, run: TrainConfig) -> EvaluateConfig:
@@ -86,7 +86,7 @@ def _add_validation_set(config: EvaluateConfig, run: TrainConfig | None) -> Eval
     warn_about_job_files(source.path for source in run.data.eval)
     if not run.data.allow_image_paths:
         _refuse_image_paths(run)
-    return _add_row_settings(config.model_copy(update={"data": run.data.eval}), run)
+    return _add_row_settings(config.replace({"data": run.data.eval}), run)
 
 
 def _refuse_image_paths(run: TrainConfig) -> None:

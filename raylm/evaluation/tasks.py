@@ -127,9 +127,9 @@ def load_tasks(names: Sequence[str], suite: str | None = None, folder: str | Non
                     raise ConfigError(f"tasks={name}", f"a second task is named {key}.", "Rename one of them.")
                 folder_of_file = Path(name).parent
                 rewards = tuple(
-                    reward.model_copy(update={"path": _resolve_next_to(name, reward.path)}) for reward in task.rewards
+                    reward.replace({"path": _resolve_next_to(name, reward.path)}) for reward in task.rewards
                 )
-                task = task.model_copy(update={"rewards": rewards})
+                task = task.replace({"rewards": rewards})
                 tasks[key] = _resolve_data_path(task, folder_of_file)
         elif name.startswith(HARNESS):
             tasks[name] = TaskConfig(data=EvalSourceConfig(path=name))
@@ -171,7 +171,7 @@ def _use_local_file(name: str, task: TaskConfig, folder: str | None) -> TaskConf
     if len(matches) != 1:
         problem = f"has {len(matches) or 'no'} files for the task {name}."
         raise DataError(f"task_data={folder}", problem, f"Add {name}.jsonl, or a folder {name} with one file.")
-    return task.model_copy(update={"data": EvalSourceConfig(path=str(matches[0]))})
+    return task.replace({"data": EvalSourceConfig(path=str(matches[0]))})
 
 
 def _resolve_data_path(task: TaskConfig, folder: Path) -> TaskConfig:
@@ -179,7 +179,7 @@ def _resolve_data_path(task: TaskConfig, folder: Path) -> TaskConfig:
     if get_scheme(task.data.path) or task.data.path.startswith(HARNESS):
         return task
     path = folder / Path(task.data.path).expanduser()
-    return task.model_copy(update={"data": task.data.model_copy(update={"path": str(path)})})
+    return task.replace({"data.path": str(path)})
 
 
 @dataclass(frozen=True, slots=True)

@@ -101,7 +101,7 @@ def _search_run(run: RunDir, tasks: Mapping[str, EvaluatedRows], address: str | 
     model = TokenizerSource(config.model.path, config.model.path, config.model.revision)
     use = Use.PROMPTS if config.objective.is_online else Use.EXAMPLES
     # Rows are copied into the cache, so a stranger's run mustn't choose where it is.
-    settings = config.data.model_copy(update={"cache": bool(config.data.cache)})
+    settings = config.data.replace({"cache": bool(config.data.cache)})
     dataset = open_dataset(config.data.train, use, "the run's data.train", config=settings, model=model)
     with open_texts(dataset, address=address) as texts:
         _check_unchanged(run, stages, texts.digest_source, num_files=len(dataset.files))

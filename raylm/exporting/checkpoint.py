@@ -157,7 +157,7 @@ def export_run(
         _warn_about_unsaved_best(config, run, read_meta(checkpoint))
     if dtype is not None:
         export = load_config(ExportConfig, {**dict(config.export), "dtype": dtype})
-        config = config.model_copy(update={"export": export})
+        config = config.replace({"export": export})
     send = partial(append_event, run.path)
     with watch_export(run.path), log_to_events(send, rank=0, is_driver=True):
         result = export_checkpoint(config, run, checkpoint, output, send=send)

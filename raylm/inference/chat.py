@@ -116,7 +116,7 @@ def add_sampling_defaults(config: ChatConfig, generation_config: Mapping[str, An
     defaults = {name: generation_config.get(name) for name in _DEFAULTED}
     defaults["top_k"] = max(defaults["top_k"] or 0, 0)  # -1 also disables it
     defaults["max_tokens"] = generation_config.get("max_new_tokens")
-    return config.model_copy(update={name: value for name, value in defaults.items() if getattr(config, name) is None})
+    return config.replace({name: value for name, value in defaults.items() if getattr(config, name) is None})
 
 
 def attach_images(message: Mapping[str, Any], images: Sequence[str]) -> Mapping[str, Any]:
@@ -158,17 +158,17 @@ def _start_llama_cpp(config: ChatConfig, stack: ExitStack) -> ChatConfig:
         raise ConfigError(min(changed), "doesn't apply to a GGUF file, which runs on llama.cpp.", remedy)
     file = to_local_path(config.model)
     free_chat_model()
-    return config.model_copy(update={"model": stack.enter_context(serve_gguf(file, context=config.max_model_len or 0))})
+    return config.replace({"model": stack.enter_context(serve_gguf(file, context=config.max_model_len or 0))})
 
 
 def _load(config: ChatConfig, stack: ExitStack) -> Chat:
     # These two go with each request, so they can change without a reload. An empty system prompt turns off the default.
-    loading = config.model_copy(update={"system": "" if config.system == "" else None, "chat_template_kwargs": {}})
+    loading = config.replace({"system": "" if config.system == "" else None, "chat_template_kwargs": {}})
     key = _identify_model(loading)
     model = _kept.get(key) or _open_model(loading, key, stack)
     planned = model.plan.config
     if not model.checked_variables.issuperset(config.chat_template_kwargs):
-        check_template(planned.model_copy(update={"chat_template_kwargs": config.chat_template_kwargs}))
+        check_template(planned.replace({"chat_template_kwargs": config.chat_template_kwargs}))
         model.checked_variables = model.checked_variables.union(config.chat_template_kwargs)
     title = derive_model_name(config.model) + (f" with {format_path(config.adapter)}" if config.adapter else "")
     return Chat(title, model.engine, add_sampling_defaults(config, read_generation_defaults(planned)))

@@ -108,7 +108,7 @@ def fit_to_vllm(
 ) -> list[InferenceConfig]:
     """Returns the result of `fit_models` with a dtype that vLLM supports, and enough GPUs for its KV cache."""
     if may_change_dtype and configs[-1].dtype == "float32" and any(map(has_4bit_weights, map(_read_config, configs))):
-        configs = [config.model_copy(update={"dtype": _get_16bit_dtype(hardware)}) for config in configs]
+        configs = [config.replace({"dtype": _get_16bit_dtype(hardware)}) for config in configs]
     return [_add_split(config, hardware) for config in configs]
 
 
@@ -182,7 +182,7 @@ def _as_trained(model: ResolvedModel, config: InferenceConfig) -> InferenceConfi
     ):
         return config
     files = {"model": model.base, "adapter": model.adapter, "revision": model.base_revision}
-    return find_record(model.adapter).configure_base(config.model_copy(update=files))
+    return find_record(model.adapter).configure_base(config.replace(files))
 
 
 def _set_precision(
@@ -195,7 +195,7 @@ def _set_precision(
     dtype = next(name for name, short_name in SHORT_NAMES.items() if short_name == precision)
     if has_bf16 is None and precision == "bf16":  # each model's worker will make the same choice
         dtype = last.dtype
-    return [config.model_copy(update={"dtype": dtype, "load_in_4bit": in_4bit}) for config in configs]
+    return [config.replace({"dtype": dtype, "load_in_4bit": in_4bit}) for config in configs]
 
 
 def _measure(configs: list[InferenceConfig]) -> _Form:
@@ -231,7 +231,7 @@ def _add_split(config: InferenceConfig, hardware: Hardware) -> InferenceConfig:
         return config
     arguments = {**config.engine_arguments, "dtype": config.dtype, "max_model_len": config.max_model_len}
     split = plan_split(resolve_model_folder(config.model), arguments, hardware, num_replicas=config.num_replicas)
-    return config.model_copy(update={"engine": config.engine | split.arguments})
+    return config.replace({"engine": config.engine | split.arguments})
 
 
 def _fits_on_a_node(form: _Form, hardware: Hardware, room: float) -> bool:
@@ -257,6 +257,6 @@ def _advise(form: _Form, hardware: Hardware, room: float) -> str:
         return "Start `raylm serve MODEL`, which splits it across GPUs, and pass its URL instead."
     half = _get_16bit_dtype(hardware)
     for setting, change in ((f"dtype={half}", {"dtype": half}), ("load_in_4bit=true", {"load_in_4bit": True})):
-        if _measure([config.model_copy(update=change) for config in form.configs]).weight_bytes <= room:
+        if _measure([config.replace(change) for config in form.configs]).weight_bytes <= room:
             return f"Set {setting}, which fits but is less accurate."
     return "Set cluster_address to a Ray cluster with more memory, or pass a server's URL."

@@ -158,15 +158,15 @@ def check_generation(config: GenerateConfig) -> CheckedGeneration:
     max_tokens = choose_max_tokens(config.max_tokens, [located], is_dataset=bool(config.data))
     load = _measure_load(config, files, max_tokens)
     (plan,) = complete_plans([located], load)
-    config = config.model_copy(update=dict(plan.config))
+    config = config.replace(dict(plan.config))
     if config.is_server:  # each answer is saved as it arrives, since it may have cost money
-        config = config.model_copy(update={"batch_size": 1})
+        config = config.replace({"batch_size": 1})
     else:
         folder = resolve_model_folder(config.model)
         arguments = config.engine_arguments
         rope_overrides = load_rope_overrides(folder, config.rope, arguments)
         check_lengths(folder, config.max_model_len, arguments, rope_overrides, max_tokens=config.max_tokens or 0)
-    config = config.model_copy(update={"max_tokens": max_tokens})
+    config = config.replace({"max_tokens": max_tokens})
     return CheckedGeneration(config, plan, files, uses_ray_data=not (config.is_server or load.is_small))
 
 
@@ -209,8 +209,7 @@ def reply_to_prompts(config: GenerateConfig) -> GenerateResult:
     """Like `run_generation`, but leaves no file, so by default a failed prompt raises DataError."""
     with tempfile.TemporaryDirectory(prefix="raylm-replies-") as folder:
         on_error = config.on_error if "on_error" in config.model_fields_set else "stop"
-        changes = {"output": f"{folder}/replies.jsonl", "on_error": on_error}
-        result = run_generation(config.model_copy(update=changes))
+        result = run_generation(config.replace({"output": f"{folder}/replies.jsonl", "on_error": on_error}))
     for note in _describe_cut_off(result):  # the result prints only the replies, so that they can be piped
         logger.warning("%s", note)
     return replace(result, output=None)
@@ -252,14 +251,14 @@ def _measure_load(config: GenerateConfig, files: Sequence[SourceFile], max_token
 def _fingerprint(config: GenerateConfig, job: CheckedGeneration) -> dict[str, Any]:
     """Covers the model as the user named it, since the job may resume on hardware that fits another form of it."""
     inherited = job.config.model_dump(include={"max_tokens", "template", *INHERITED_SETTINGS})
-    config = config.model_copy(update=inherited)
+    config = config.replace(inherited)
     if config.is_server:
         fingerprint = fingerprint_inference(config, [], job.files, config.prompts)
         fingerprint["settings"]["model"] = identify_served_model(config)
         return fingerprint
     files = locate_engine(config).config.model_dump(include={"model", "adapter", "revision"})
     models = list(filter(None, (files["model"], files["adapter"])))
-    return fingerprint_inference(config.model_copy(update=files), models, job.files, config.prompts)
+    return fingerprint_inference(config.replace(files), models, job.files, config.prompts)
 
 
 def _generate(job: CheckedGeneration, result_log: ResultLog) -> float | None:

@@ -89,7 +89,7 @@ class EnginePlan:
         """Returns the plan with another config's system prompt, template and variables."""
         settings = config.model_dump(include={"system", "chat_template_kwargs"})
         settings["template"] = make_yaml_absolute(config.template)
-        return replace(self, config=self.config.model_copy(update=settings))
+        return replace(self, config=self.config.replace(settings))
 
 
 def plan_engines(configs: Sequence[InferenceConfig], load: GenerationLoad) -> list[EnginePlan]:
@@ -140,7 +140,7 @@ def _plan_local_models(located: Sequence[EnginePlan], load: GenerationLoad) -> l
             use_gpu = should_use_gpus(last.placement, find_nodes(address), noun="engine", setting="use_gpu")
         hardware = find_hardware(last.placement, use_gpu=use_gpu)
         is_here = not (is_on_cluster and (hardware.can_grow or list_other_nodes()))
-    placed = [plan.config.model_copy(update={"use_gpu": use_gpu}) for plan in located]
+    placed = [plan.config.replace({"use_gpu": use_gpu}) for plan in located]
     can_split = load.num_requests > 0 and not load.is_scored
     fitted = fit_models(models, placed, hardware, is_here=is_here, can_split=can_split)
     backend, reason = _choose_backend(fitted, load, is_here=is_here) if load.num_requests else ("transformers", "")
@@ -152,7 +152,7 @@ def _plan_local_models(located: Sequence[EnginePlan], load: GenerationLoad) -> l
     in_process = not (needs_scheduling or needs_actors)
     plans = []
     for model, config in zip(models, fitted, strict=True):
-        planned = config.model_copy(update={"backend": backend})
+        planned = config.replace({"backend": backend})
         if config.template != PLAIN:  # a replaced template wouldn't know the trained prompt
             planned = EnginePlan(model, config).record.configure_prompt(planned)
         check_image_options(planned.source, "image_processor")
@@ -198,7 +198,7 @@ def locate_engine(config: InferenceConfig) -> EnginePlan:
         "engine": make_engine_paths_absolute(config.engine),
         "speculation": config.speculation and make_draft_path_absolute(resolve_models(config.speculation)),
     }
-    config = config.model_copy(update=changes)
+    config = config.replace(changes)
     return EnginePlan(model, find_record(config.adapter).configure_base(config) if config.adapter else config)
 
 

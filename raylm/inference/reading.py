@@ -52,7 +52,7 @@ def read_like_run(config: CommandT, record: ExportRecord, *, as_prompts: bool = 
         if bare:
             logger.info("%s", format_labeled([("template", "none, as in training")]))
             settings["template"] = PLAIN
-    return config.model_copy(update={**settings, "data": tuple(sources)})
+    return config.replace({**settings, "data": tuple(sources)})
 
 
 def add_training_columns(source: SourceConfig, record: ExportRecord, setting: str) -> SourceConfig:
@@ -73,7 +73,7 @@ def _prefer_prompt_column(source: SourceConfig, record: ExportRecord) -> SourceC
     """With rewards, `prompt` is the prompt, even next to columns such as `question` and `answer`."""
     row, _ = _read_first_prompt(source, record)
     if source.format == "auto" and row and "prompt" in map(str.lower, row.ignored_columns):
-        return source.model_copy(update={"format": "prompt_response"})
+        return source.replace({"format": "prompt_response"})
     return source
 
 

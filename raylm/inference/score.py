@@ -102,7 +102,7 @@ def run_scoring(config: ScoreConfig) -> ScoreResult:
     config = read_like_run(config, find_record(folder, use.config.revision))
     files = open_dataset(config.data, Use.SCORING, "the data setting").files
     check_layout(files, lambda raw, file: _parse_row(raw, file, config.role_map)[0], SUPERVISED)
-    use = replace(use, config=use.config.model_copy(update={"path": folder}))
+    use = replace(use, config=use.config.replace({"path": folder}))
     with ResultLog(
         config.output, fingerprint_inference(config, [folder], files), overwrite=config.overwrite
     ) as result_log:
@@ -129,7 +129,7 @@ def _check_model(config: ScoreConfig) -> "ModelUse":
 
 
 def _score_all(config: ScoreConfig, use: "ModelUse", files: Sequence[SourceFile], result_log: ResultLog) -> None:
-    config = config.model_copy(update={"template": make_yaml_absolute(config.template)})
+    config = config.replace({"template": make_yaml_absolute(config.template)})
     with connect_to_ray(config.cluster_address, num_cpus=count_local_cpus(config)):
         from ray.data import ActorPoolStrategy
 

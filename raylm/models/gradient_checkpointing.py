@@ -47,9 +47,9 @@ def resolve_checkpointing(config: TrainConfig, device: torch.device) -> TrainCon
     if config.training.gradient_checkpointing != "auto":
         return config
     if device.type == "cpu":
-        return config.replace_checkpointing(False)
+        return config.replace({"training.gradient_checkpointing": False})
     model = build_meta_model(config.model, scores=config.objective.spec.scores)
-    return config.replace_checkpointing(model.supports_gradient_checkpointing)
+    return config.replace({"training.gradient_checkpointing": model.supports_gradient_checkpointing})
 
 
 def enable_checkpointing(model: "PreTrainedModel", config: TrainerConfig) -> None:

@@ -39,7 +39,7 @@ def needs_own_code(model: str, revision: str | None = None) -> bool:
 def reset_attention(config: ModelConfig) -> ModelConfig:
     """Returns settings that load a model on a CPU. A run's attention may need a GPU, and a model's own code may only
     know `eager`."""
-    return config.model_copy(update={"attention": "eager" if uses_own_model_class(config) else "auto"})
+    return config.replace({"attention": "eager" if uses_own_model_class(config) else "auto"})
 
 
 @contextmanager

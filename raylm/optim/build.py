@@ -52,7 +52,7 @@ def _check_options(config: OptimizerConfig) -> None:
 
 def replace_rates(config: OptimizerConfig) -> OptimizerConfig:
     """Returns the settings with one arbitrary learning rate, for trying out the optimizer without a model."""
-    return config.model_copy(update={"learning_rate": 1e-5, "learning_rates": {}})
+    return config.replace({"learning_rate": 1e-5, "learning_rates": {}})
 
 
 def list_option_names(name: str) -> set[str]:

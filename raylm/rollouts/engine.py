@@ -276,7 +276,7 @@ class RolloutEngine:
             else:
                 if self._loaded_weights is None:
                     # Only the model matters, and JSON can't carry the Python objects in these sections.
-                    config = self._config.model_copy(update={"rollout": None, "objective": ObjectiveConfig()})
+                    config = self._config.replace({"rollout": None, "objective": ObjectiveConfig()})
                     await init_weight_transfer(engine, {"config": config.model_dump_json()})
                 await transfer_weights(engine, {"folder": str(weights.folder)}, version=str(weights.step))
             self._loaded_weights = weights

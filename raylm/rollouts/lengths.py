@@ -54,8 +54,8 @@ def choose_rollout_lengths(config: TrainConfig, datasets: Sequence[FileDataset],
         max_tokens = min(wanted, limit - min(needed, max_prompt_tokens))
     if data.max_seq_len == "auto":
         prompt_tokens = max(needed, 2 * longest, _MIN_PROMPT_TOKENS)
-        data = data.model_copy(update={"max_seq_len": min(limit, prompt_tokens + max_tokens)})
-    return config.model_copy(update={"data": data, "rollout": rollout.model_copy(update={"max_tokens": max_tokens})})
+        config = config.replace({"data.max_seq_len": min(limit, prompt_tokens + max_tokens)})
+    return config.replace({"rollout.max_tokens": max_tokens})
 
 
 def _measure_longest_prompt(dataset: FileDataset, data: DataConfig, max_tokens: int) -> int:

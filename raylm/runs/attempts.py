@@ -159,19 +159,16 @@ def describe_code_changes(before: Mapping[str, str], now: Mapping[str, str]) -> 
 def pin_defaults(config: TrainConfig, earlier: Attempt) -> TrainConfig:
     """Fills in what the user left open with the values of the attempt that's being resumed, exported or evaluated."""
     stored = earlier.settings
-    data = config.data.model_copy(update={"chunk_len": config.data.chunk_len or stored["data"]["chunk_len"]})
-    optimizer = config.optimizer
-    if "date" not in data.model_fields_set:
-        data = data.model_copy(update={"date": date.fromisoformat(stored["data"]["date"])})
-    if data.max_seq_len == "auto":
-        data = data.model_copy(update={"max_seq_len": stored["data"]["max_seq_len"]})
-    if optimizer.learning_rate == "auto":
-        optimizer = optimizer.model_copy(update={"learning_rate": stored["optimizer"]["learning_rate"]})
-    rollout = config.rollout
-    if rollout and rollout.max_tokens == "auto" and stored.get("rollout"):
-        rollout = rollout.model_copy(update={"max_tokens": stored["rollout"]["max_tokens"]})
-    config = config.model_copy(update={"data": data, "optimizer": optimizer, "rollout": rollout})
-    return config.replace_auto(
+    pinned = {"data.chunk_len": config.data.chunk_len or stored["data"]["chunk_len"]}
+    if "date" not in config.data.model_fields_set:
+        pinned["data.date"] = date.fromisoformat(stored["data"]["date"])
+    if config.data.max_seq_len == "auto":
+        pinned["data.max_seq_len"] = stored["data"]["max_seq_len"]
+    if config.optimizer.learning_rate == "auto":
+        pinned["optimizer.learning_rate"] = stored["optimizer"]["learning_rate"]
+    if config.rollout and config.rollout.max_tokens == "auto" and stored.get("rollout"):
+        pinned["rollout.max_tokens"] = stored["rollout"]["max_tokens"]
+    return config.replace(pinned).replace_auto(
         global_batch_size=stored["training"]["global_batch_size"],
         num_epochs=stored["training"]["num_epochs"],
     )

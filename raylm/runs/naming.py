@@ -31,23 +31,19 @@ def claim_output(config: TrainConfig) -> Iterator[TrainConfig]:
     if config.run.overwrite:
         raise RunDirError("overwrite", "needs a run to replace.", "Set output to its folder, or remove overwrite.")
     if config.training.resume == "auto":
-        if not is_unused(_locate(_replace_output(config, f"{name}-2"))):
+        if not is_unused(_locate(config.replace({"run.output": f"{name}-2"}))):
             problem = f"could mean {name} or a later run, such as {name}-2."
             raise RunDirError("resume=auto", problem, "Set output to the one to continue.")
         yield config
         return
     for number in itertools.count(1):
-        candidate = _replace_output(config, name if number == 1 else f"{name}-{number}")
+        candidate = config.replace({"run.output": name if number == 1 else f"{name}-{number}"})
         run = _locate(candidate)
         claim = get_user_cache("runs") / "claims" / hashlib.sha256(os.fsencode(run.uri or run.path)).hexdigest()[:16]
         if is_unused(run) and not is_locked(claim):
             with lock_file(claim):
                 yield candidate
             return
-
-
-def _replace_output(config: TrainConfig, output: str) -> TrainConfig:
-    return config.model_copy(update={"run": config.run.model_copy(update={"output": output})})
 
 
 def _locate(config: TrainConfig) -> RunDir:

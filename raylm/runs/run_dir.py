@@ -156,11 +156,11 @@ class RunDir:
             if not find_digest(source.path):
                 return source
             path = parse_path(self.snapshots.locate(get_basename(source.path)))
-            return source.model_copy(update={"path": to_location(path)}) if path.is_dir() else source
+            return source.replace({"path": to_location(path)}) if path.is_dir() else source
 
         config = use_links(config, self.path)
-        sources = {name: tuple(map(locate, getattr(config.data, name))) for name in ("train", "eval")}
-        return config.model_copy(update={"data": config.data.model_copy(update=sources)})
+        sources = {f"data.{name}": tuple(map(locate, getattr(config.data, name))) for name in ("train", "eval")}
+        return config.replace(sources)
 
     def read_config(self) -> TrainConfig:
         """Returns the run's settings, with the defaults that it chose, and its held-out rows as `data.eval`.
@@ -179,8 +179,8 @@ class RunDir:
         keeps_format = config.objective.is_online and len(formats) == 1  # prompts are saved in their own layout
         source = EvalSourceConfig(path=to_location(held_out), format=formats.pop() if keeps_format else "auto")
         if config.objective.is_online:  # it never uses images, but keeps their columns for the rewards
-            source = source.model_copy(update={"columns": {"images": ()}})
-        return config.model_copy(update={"data": config.data.model_copy(update={"eval": (source,)})})
+            source = source.replace({"columns": {"images": ()}})
+        return config.replace({"data.eval": (source,)})
 
     placement_group = _Path("placement_group")
     """File with the id of the workers' placement group, if raylm must remove the group itself."""

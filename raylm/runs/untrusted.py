@@ -53,7 +53,7 @@ def replace_model_trust(config: TrainConfig, run: RunDir, command: str, *, trust
         words = shlex.join(["raylm", command, str(run.store), "--trust-remote-code"])
         remedy = f"If you trust that code, run `{words}` {_IN_PYTHON}."
         raise RunDirError(str(run.store), f"needs the Python code that comes with {model.path}.", remedy)
-    return config.model_copy(update={"model": model.model_copy(update={"trust_remote_code": False})})
+    return config.replace({"model.trust_remote_code": False})
 
 
 def read_rollout_table(file: Path, columns: list[str] | None = None) -> "pa.Table":

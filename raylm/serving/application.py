@@ -73,7 +73,7 @@ def build_application(
     from raylm.serving.gateway.ingress import EngineRoute, Gateway
 
     running = [*plan.models, *removed]
-    plan_with_removed = plan.model_copy(update={"models": tuple(running)})
+    plan_with_removed = plan.replace({"models": tuple(running)})
     engines = {}
     for model in running:
         deployment = keep_running_options(_make_model_deployment(EngineReplica, model))

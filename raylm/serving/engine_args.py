@@ -64,14 +64,14 @@ def add_adapter_settings(args: ModelArgs) -> ModelArgs:
     has_template = "template" in args.model_fields_set or "chat_template" in args.engine
     if not has_template and record.template_setting not in (None, AUTO):
         logger.info("%s gets its adapter's chat template, even for requests without the adapter", args.model)
-        args = args.model_copy(update={"template": record.template_setting})
+        args = args.replace({"template": record.template_setting})
     options = record.image_processor
     source = {name: args.engine[name] for name in ("revision", "trust_remote_code") if name in args.engine}
     if options:
         check_image_options(
             ModelConfig(path=args.model, image_processor=options, **source), "adapter's image_processor"
         )
-    return args.model_copy(update={"engine": add_image_options(args.engine, options), "rope": args.rope or record.rope})
+    return args.replace({"engine": add_image_options(args.engine, options), "rope": args.rope or record.rope})
 
 
 def resolve_template(args: ModelArgs, folder: str) -> ModelArgs:
@@ -96,7 +96,7 @@ def resolve_template(args: ModelArgs, folder: str) -> ModelArgs:
     ]
     generation["eos_token_id"] = list(dict.fromkeys(end_ids))  # see `add_overridden_end_tokens`
     engine = {**args.engine, "chat_template": template.to_jinja(), "override_generation_config": generation}
-    return args.model_copy(update={"template": AUTO, "engine": engine})
+    return args.replace({"template": AUTO, "engine": engine})
 
 
 def build_vllm_argv(

@@ -206,9 +206,9 @@ def split_models(config: ServeArgs) -> list[ModelArgs]:
         }
         with _name_entry_in_errors(config, index, entry):
             model = resolve_models(load_config(ModelArgs, {**settings, "model": entry.model}))
-            model = model.model_copy(update={"model": locate_model(model.model).path})
+            model = model.replace({"model": locate_model(model.model).path})
             if model.speculation:
-                model = model.model_copy(update={"speculation": make_draft_path_absolute(model.speculation)})
+                model = model.replace({"speculation": make_draft_path_absolute(model.speculation)})
             for name in (get_served_name(model), *model.aliases):
                 first_index = index_by_name.setdefault(_replace_punctuation(name), index)
                 if first_index != index or [model.name, *model.aliases].count(name) > 1:
@@ -254,7 +254,7 @@ def _pin_commits(args: ModelArgs) -> ModelArgs:
     commits = {"revision": resolve_commit(args.model, revision)}
     if tokenizer := args.engine.get("tokenizer"):
         commits["tokenizer_revision"] = resolve_commit(tokenizer, args.engine.get("tokenizer_revision") or revision)
-    return args.model_copy(update={"engine": args.engine | {key: value for key, value in commits.items() if value}})
+    return args.replace({"engine": args.engine | {key: value for key, value in commits.items() if value}})
 
 
 def _plan_model(
@@ -276,7 +276,7 @@ def _plan_model(
     rope_overrides = load_rope_overrides(folder, args.rope, args.engine)
     check_lengths(files, entry.max_model_len, entry.engine, rope_overrides)
     args = resolve_template(args, folder)
-    args = args.model_copy(update={"engine": add_hf_overrides(args.engine, rope_overrides)})
+    args = args.replace({"engine": add_hf_overrides(args.engine, rope_overrides)})
     warn_about_model(args, folder)
     engine_gpus = count_engine_gpus(entry.engine)
     if entry.num_gpus != "auto":
@@ -303,11 +303,11 @@ def _plan_model(
     split = None
     if num_gpus and not has_own_layout(entry.engine):
         split = _plan_replica_split(args, folder, address, running)
-        args = args.model_copy(update={"engine": args.engine | split.arguments})
+        args = args.replace({"engine": args.engine | split.arguments})
         if entry.num_gpus == "auto":
             num_gpus = float(split.size)
     adapters = resolve_adapters(args)
-    args = args.model_copy(update=adapters.settings)
+    args = args.replace(adapters.settings)
     uses_all_cores = is_alone and args.max_replicas == 1 and not num_gpus
     return PlannedModel(
         args=args,

@@ -228,7 +228,7 @@ def build_server_args(args: ModelArgs, folder: str, tokenizer_folder: str | None
     defaults = prepare_engine(folder, arguments, use_gpu=not on_cpu)
     engine = args.engine | defaults
     engine |= make_tokenizer_options(tokenizer_folder or folder, engine)
-    args = args.model_copy(update={"engine": engine, "speculation": fetch_draft(args.speculation, engine)})
+    args = args.replace({"engine": engine, "speculation": fetch_draft(args.speculation, engine)})
     argv = build_vllm_argv(args, folder, on_cpu=on_cpu, native_bf16=native_bf16, tokenizer=tokenizer_folder)
     return parse_server_args(argv)
 

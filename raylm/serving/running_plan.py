@@ -78,9 +78,8 @@ def read_running_plans(app_name: str) -> list[ServePlan]:
         )
         raise ServingError("cluster", problem, remedy) from None
     # With a Serve config file, `build_app` is never told the name or the route prefix, so take them from Serve.
-    address = {"app_name": app_name, "route_prefix": list_route_prefixes().get(app_name) or "/"}
-    plans = [plan.model_copy(update={"config": plan.config.model_copy(update=address)}) for plan in plans]
-    return [_add_key_from_environment(plan, ingress) for plan in plans]
+    address = {"config.app_name": app_name, "config.route_prefix": list_route_prefixes().get(app_name) or "/"}
+    return [_add_key_from_environment(plan.replace(address), ingress) for plan in plans]
 
 
 def find_target_plan(app_name: str) -> ServePlan | None:
@@ -133,7 +132,7 @@ def _add_key_from_environment(plan: ServePlan, target: DeploymentTarget) -> Serv
     key = target.env_vars.get(KEY_VARIABLE)
     if not key:
         return plan
-    return plan.model_copy(update={"admission": plan.admission.with_fallback_key(make_single_key(key))})
+    return plan.replace({"admission": plan.admission.with_fallback_key(make_single_key(key))})
 
 
 def _assemble_plan(
@@ -145,7 +144,7 @@ def _assemble_plan(
     plan = read(GATEWAY_DEPLOYMENT)
     names = [model.deployment for model in plan.models if model.deployment in deployments]
     models = [model for name in names for model in read(name).models if model.deployment == name]
-    return plan.model_copy(update={"models": tuple(models)})
+    return plan.replace({"models": tuple(models)})
 
 
 def _read_every_field(value: object) -> None:

@@ -72,7 +72,12 @@ class Layout:
 
     def apply(self, config: TrainConfig) -> TrainConfig:
         """Returns the configuration with these workers, strategy and micro-batch size."""
-        return config.replace_layout(self.num_workers, self.strategy, self.micro_batch_tokens)
+        changes = {
+            "cluster.num_workers": self.num_workers,
+            "training.strategy": self.strategy,
+            "training.micro_batch_tokens": self.micro_batch_tokens,
+        }
+        return config.replace(changes)
 
 
 @dataclass(frozen=True, slots=True)

@@ -260,7 +260,7 @@ def _make_job(
     # Workers read no data files, and Ray shows their arguments in its dashboard.
     data_config = DataConfig.model_validate(hide_secrets(config.data.model_dump(mode="json")))
     return WorkerJob(
-        config=config.model_copy(update={"data": data_config}),
+        config=config.replace({"data": data_config}),
         run_dir=run.dir,
         num_steps=data.order.num_steps,
         steps_per_epoch=data.order.steps_per_epoch,

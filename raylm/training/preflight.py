@@ -35,7 +35,7 @@ def check_planned_run(config: TrainConfig) -> ResolvedRun:
     if is_ray_job() and not config.run.storage_path and not Path(config.run.output).expanduser().is_absolute():
         # Training would lose its results with the job's folder, but a plan writes nothing.
         unused = Path(tempfile.gettempdir(), uuid.uuid4().hex)
-        config = config.model_copy(update={"run": config.run.model_copy(update={"output": str(unused)})})
+        config = config.replace({"run.output": str(unused)})
     check_trackers(config.metrics)
-    check_run_dir(config.model_copy(update={"run": config.run.model_copy(update={"overwrite": True})}))
+    check_run_dir(config.replace({"run.overwrite": True}))
     return resolve_with_tokenizer(resolve(config, needs_weights=False))

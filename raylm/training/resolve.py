@@ -111,7 +111,7 @@ def resolve(
     requested = config
     run = RunDir(Path(config.run.output), uri=resolve_storage_uri(config))
     if origin := find_origin(config, run):
-        config = config.model_copy(update={"training": config.training.model_copy(update={"resume": origin})})
+        config = config.replace({"training.resume": origin})
     earlier = find_resumed_attempt(config, run)
     if earlier:
         config = pin_defaults(config, earlier)
@@ -119,15 +119,14 @@ def resolve(
     config = _inherit_columns(config, pins)
     train = pins.open_dataset(config.data.train, "data.train", config)
     validation = pins.open_dataset(config.data.eval, "data.eval", config)
-    data = config.data.model_copy(update={"train": train.sources, "eval": validation.sources})
-    config = config.model_copy(update={"data": data})
+    config = config.replace({"data.train": train.sources, "data.eval": validation.sources})
     check_optimizer_use(config)
     for path in filter(None, (config.model.path, config.objective.teacher)):
         locate_model(path, needs_weights=needs_weights)
     train.check_first_rows(config.objective)
     validation.check_first_rows(config.objective)
     config = resolve_learning_rate(pins.pin_models(config))
-    config = config.model_copy(update={"schedule": config.schedule.model_copy(update={"name": config.schedule_name})})
+    config = config.replace({"schedule.name": config.schedule_name})
     if not config.objective.is_online:  # online lengths need the tokenizer, so `resolve_with_tokenizer` chooses them
         config = resolve_lengths(config)
     config, tokenizer = _locate_tokenizer(config, needs_weights=needs_weights)
@@ -212,8 +211,8 @@ def resolve_data(
     pins = HubPins({})
     config = _inherit_columns(make_inputs_absolute(config), pins)
     dataset = pins.open_dataset(config.data.train, "data.train", config)
-    model = config.model.model_copy(update={"revision": resolve_commit(config.model.path, config.model.revision)})
-    config, tokenizer = _locate_tokenizer(config.model_copy(update={"model": model}), needs_weights=False)
+    config = config.replace({"model.revision": resolve_commit(config.model.path, config.model.revision)})
+    config, tokenizer = _locate_tokenizer(config, needs_weights=False)
     check_image_options(config.model)
     dataset = dataset.copy_with(model=tokenizer)
     config = resolve_thinking(config, dataset, searched_rows)
@@ -232,8 +231,7 @@ def resolve_lengths(config: TrainConfig) -> TrainConfig:
     if config.data.max_seq_len != "auto":
         return config
     max_seq_len = min(config.max_seq_len, find_context(config))
-    chosen = {"max_seq_len": max_seq_len, "chunk_len": config.data.chunk_len or AUTO_CHUNK_LEN}
-    return config.model_copy(update={"data": config.data.model_copy(update=chosen)})
+    return config.replace({"data.max_seq_len": max_seq_len, "data.chunk_len": config.data.chunk_len or AUTO_CHUNK_LEN})
 
 
 def find_context(config: TrainConfig) -> int:
@@ -252,7 +250,7 @@ def resolve_learning_rate(config: TrainConfig) -> TrainConfig:
         return config
     width = read_hidden_size(config.model.path, config.model.revision)
     rate = choose_learning_rate(config.training.method, config.objective.name, optimizer.name, width)
-    return config.model_copy(update={"optimizer": optimizer.model_copy(update={"learning_rate": rate})})
+    return config.replace({"optimizer.learning_rate": rate})
 
 
 def make_paths_absolute(config: TrainConfig) -> TrainConfig:
@@ -264,8 +262,7 @@ def make_paths_absolute(config: TrainConfig) -> TrainConfig:
     run_dir = locate_run_dir(config)
     if config.training.resume:
         config = use_links(config, run_dir)
-    run = config.run.model_copy(update={"output": str(run_dir)})
-    return make_inputs_absolute(config).model_copy(update={"run": run})
+    return make_inputs_absolute(config).replace({"run.output": str(run_dir)})
 
 
 def make_inputs_absolute(config: TrainConfig) -> TrainConfig:
@@ -307,7 +304,7 @@ def _locate_tokenizer(config: TrainConfig, *, needs_weights: bool) -> tuple[Trai
     record = replace(find_record(folder, config.model.revision), rope=None)  # its config.json has the scaling
     model = record.configure_base(config.model)  # the next record must still list the image options
     tokenizer = TokenizerSource(folder, model.path, model.revision, model.trust_remote_code, model.image_processor)
-    return config.model_copy(update={"model": model}), tokenizer
+    return config.replace({"model": model}), tokenizer
 
 
 def _inherit_settings(config: TrainConfig) -> TrainConfig:
@@ -324,12 +321,12 @@ def _inherit_settings(config: TrainConfig) -> TrainConfig:
         record = replace(record, chat_template_kwargs=variables)
     settings = {name: getattr(record, name) for name in INHERITED_SETTINGS - config.data.model_fields_set}
     settings["chat_template_kwargs"] = record.chat_template_kwargs | config.data.chat_template_kwargs
-    data = config.data.model_copy(update={**settings, "template": template})
+    data = config.data.replace({**settings, "template": template})
     model = record.configure_base(config.model)
     own = [*config.model, *config.data]
     if inherited := [name for name, value in (*model, *data) if (name, value) not in own]:
         logger.info("Keeping the adapter's settings: %s", ", ".join(inherited))
-    return config.model_copy(update={"model": model, "data": data, "lora": adopt_adapter_settings(config.lora)})
+    return config.replace({"model": model, "data": data, "lora": adopt_adapter_settings(config.lora)})
 
 
 def _inherit_columns(config: TrainConfig, pins: HubPins) -> TrainConfig:
@@ -338,10 +335,10 @@ def _inherit_columns(config: TrainConfig, pins: HubPins) -> TrainConfig:
     if record is None or record.objective != config.objective.name:
         return config
     datasets = {
-        name: tuple(add_training_columns(source, record, f"data.{name}") for source in pins.apply(sources))
-        for name, sources in (("train", config.data.train), ("eval", config.data.eval))
+        key: tuple(add_training_columns(source, record, key) for source in pins.apply(sources))
+        for key, sources in (("data.train", config.data.train), ("data.eval", config.data.eval))
     }
-    return config.model_copy(update={"data": config.data.model_copy(update=datasets)})
+    return config.replace(datasets)
 
 
 def _read_context(path: str, revision: str | None) -> int:

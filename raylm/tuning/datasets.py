@@ -77,8 +77,8 @@ class SweepData:
             if config.training.global_batch_size == "auto":
                 self._batch_size = min(data.steps.batch_size, self._batch_size or data.steps.batch_size)
             if varies_batch_size and config.training.num_epochs == "auto":
-                training = config.training.model_copy(update={"global_batch_size": "auto"})
-                default = choose_steps(config.model_copy(update={"training": training}), data.table, scale=data.scale)
+                with_auto_batch = config.replace({"training.global_batch_size": "auto"})
+                default = choose_steps(with_auto_batch, data.table, scale=data.scale)
                 self._num_epochs = max(self._num_epochs, default.num_epochs or 0)
             self._check_rows(settings, config.replace_auto(global_batch_size=self._batch_size), data)
             plan_trial(settings, config, data)

@@ -57,7 +57,7 @@ class TrialPlanner:
             logger.warning("The scheduler can't stop one-epoch trials early unless you set evals_per_epoch.")
         is_auto = self._configs.has_auto_workers(settings) and self._machines.gpu is not None
         if is_auto:
-            config = config.replace_layout("auto", config.training.strategy, config.training.micro_batch_tokens)
+            config = config.replace({"cluster.num_workers": "auto"})
         with name_trial_in_errors(settings):
             estimate = check_memory(config, data.workload, self._machines, fewest=True)
         if estimate is None:

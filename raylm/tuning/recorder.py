@@ -249,7 +249,7 @@ class TrialRecorder(JsonLoggerCallback):
         run_dir = self.configs.trial_dir(number)
         if number not in self._uploaders and progress.has_begun:
             metrics = self.configs.build(number, self.trials[number].settings).metrics  # saved configs omit secrets
-            config = read_attempts(run_dir)[-1].load_config().model_copy(update={"metrics": metrics})
+            config = read_attempts(run_dir)[-1].load_config().replace({"metrics": metrics})
             self._uploaders[number] = start_uploaders(config, run_dir)
 
     def _end(self, trial: TuneTrial, stored: Trial) -> None:

@@ -159,7 +159,7 @@ def resume_same_sweep(config: SweepConfig, *, retry_failed: bool) -> SweepResult
     """
     folder, original = _open_sweep(config.output)
     changes = {"base": read_base(config), "metric": config.metric or original.metric}  # chosen on the first run
-    return _resume(folder, original, config.model_copy(update=changes), retry_failed=retry_failed)
+    return _resume(folder, original, config.replace(changes), retry_failed=retry_failed)
 
 
 def resume_sweep(sweep_dir: str | os.PathLike[str], *overrides: Overrides, retry_failed: bool = False) -> SweepResult:
@@ -191,7 +191,7 @@ def _resume(folder: Path, original: SweepConfig, resumed: SweepConfig, *, retry_
     trials = read_trials(folder)
     # The first run pinned `data.date` in the base, so carry it over.
     if isinstance(original.base, dict) and isinstance(resumed.base, dict) and _DATE in original.base:
-        resumed = resumed.model_copy(update={"base": {_DATE: original.base[_DATE], **resumed.base}})
+        resumed = resumed.replace({"base": {_DATE: original.base[_DATE], **resumed.base}})
     check_same_sweep(original, resumed, str(folder))
     check_functions(original, resumed)
     working_dir = next((trial.working_dir for trial in trials.values() if os.path.isdir(trial.working_dir)), ".")

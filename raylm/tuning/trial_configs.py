@@ -51,7 +51,7 @@ def inline_base(config: SweepConfig) -> SweepConfig:
     Raises:
         ConfigError: The base is unreadable or invalid.
     """
-    return config.model_copy(update={"base": {"data.date": date.today().isoformat(), **read_base(config)}})
+    return config.replace({"base": {"data.date": date.today().isoformat(), **read_base(config)}})
 
 
 def read_base(config: SweepConfig) -> dict[str, Any]:
@@ -297,8 +297,8 @@ class TrialConfigs:
                 self._checked[relevant_settings] = resolve_with_tokenizer(resolved)
         checked = self._checked[relevant_settings]
         chosen = checked.config.data.model_dump(include={"chat_template_kwargs", "max_seq_len"})
-        data = resolved.config.data.model_copy(update=chosen)
-        config = resolved.config.model_copy(update={"data": data, "rollout": checked.config.rollout})
+        data = resolved.config.data.replace(chosen)
+        config = resolved.config.replace({"data": data, "rollout": checked.config.rollout})
         return replace(resolved, config=config, agent_ignores_columns=checked.agent_ignores_columns)
 
 

@@ -1,4 +1,4 @@
-"""Every list setting takes a single value."""
+"""Every list setting takes a single value, and `replace` checks its keys."""
 
 import json
 from collections.abc import Iterator
@@ -9,7 +9,7 @@ import pytest
 
 from raylm.config.base import BaseConfig
 from raylm.config.data import DataConfig, SourceConfig
-from raylm.config.evaluation import TaskFile
+from raylm.config.evaluation import EvaluateConfig, JudgeConfig, TaskFile
 from raylm.config.load import load_config
 from raylm.config.names import find_section_class
 from raylm.config.reference import COMMAND_CONFIGS, iter_settings
@@ -19,6 +19,7 @@ from raylm.config.sweep import SweepConfig
 from raylm.config.train import TrainConfig
 from raylm.config.trainer import LoraConfig, TrainerConfig
 from raylm.errors import ConfigError
+from raylm.user_code.imports import ObjectName
 
 RUN = {"model": "m", "data": "d"}
 NOT_ITEMS = ("num_workers", "num_replicas", "uniform", "loguniform", "integers", "log_integers", "environment")
@@ -119,3 +120,55 @@ def test_a_wrong_value_is_reported_as_it_was_written(override: str, where: str) 
 def test_a_single_choice_can_stand_for_a_section() -> None:
     config = load_config(SweepConfig, {"space": {"optimizer": {"choice": "lion"}}, "search": "grid"})
     assert config.space["optimizer.name"][0].choice == ("lion",)
+
+
+def test_replace_changes_a_copy_and_counts_only_its_keys_as_set() -> None:
+    config = load_config(TrainConfig, RUN, ["max_steps=3"])
+    before = config.model_dump(exclude_unset=True)
+    changed = config.replace({"training.resume": "auto", "run.seed": config.run.seed, "training.num_epochs": 2.0})
+    assert changed.model_dump(exclude_unset=True) == before | {
+        "training": {"max_steps": 3, "resume": "auto", "num_epochs": 2},
+        "run": {"seed": config.run.seed},
+    }
+    assert config.model_dump(exclude_unset=True) == before
+
+
+def test_replace_stores_an_optional_section_only_once_it_is_changed() -> None:
+    config = load_config(TrainConfig, RUN)
+    assert "fsdp" not in config.replace({"run.seed": 1}).model_dump()
+    assert "lora" not in config.model_dump()
+    assert config.replace({"lora.rank": 4}).model_dump()["lora"]["rank"] == 4
+
+
+def test_replace_keeps_objects_and_does_not_validate() -> None:
+    config = load_config(TrainConfig, RUN, {"training.callbacks": [lambda: None]})
+    changed = config.replace({"training.max_steps": -1})
+    assert changed.training.max_steps == -1
+    assert isinstance(changed.training.callbacks[0], ObjectName)
+
+
+@pytest.mark.parametrize(
+    ("key", "named"),
+    [
+        ("basis", "basis"),
+        ("trainer.resume", "trainer"),
+        ("training.resumes", "resumes"),
+        ("training.micro_batch_limit", "micro_batch_limit"),  # a property
+        ("training.", "''"),
+        ("run.output.name", "output.name"),
+        ("rollout.max_tokens", "rollout.max_tokens"),  # the section is None
+    ],
+)
+def test_replace_fails_on_a_key_that_is_not_a_field(key: str, named: str) -> None:
+    with pytest.raises(AssertionError, match=named):
+        load_config(TrainConfig, RUN).replace({key: 1})
+
+
+def test_replace_reaches_any_depth_and_can_fill_in_a_missing_section() -> None:
+    config = load_config(EvaluateConfig, {"model": "m"})
+    judge = load_config(JudgeConfig, {"model": "j", "rope": {"type": "yarn", "factor": 2}})
+    changed = config.replace({"judge": judge, "judge.rope.factor": 4})
+    assert changed.model_dump()["judge"]["rope"]["factor"] == 4
+    assert changed.replace({"judge": None}).judge is None
+    with pytest.raises(AssertionError, match="factors"):
+        changed.replace({"judge.rope.factors": 4})

@@ -27,7 +27,7 @@ PAIRS = [{"sentence_good": f"{number} is a number", "sentence_bad": f"a {number}
 
 def questions_of(name: str, folder: Path, **settings: Any) -> list[Question]:
     (task,) = load_tasks([name], folder=str(folder)).values()
-    return read_task(name, task.model_copy(update=settings), str(folder), None)[2]
+    return read_task(name, task.replace(settings), str(folder), None)[2]
 
 
 def test_without_lm_eval_the_error_names_the_extra(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
@@ -191,7 +191,7 @@ def test_a_question_with_shuffled_choices_is_never_among_its_examples(
     choices = {"Correct Answer": "w", **{f"Incorrect Answer {number}": str(number) for number in (1, 2, 3)}}
     rows = [{"Question": f"Text {number}.", **choices} for number in range(6)]
     (tmp_path / "gpqa_main_n_shot/train.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
-    task = load_tasks([name])[name].model_copy(update={"num_fewshot": 5})
+    task = load_tasks([name])[name].replace({"num_fewshot": 5})
     for question in read_task(name, task, str(tmp_path), limit)[2]:
         assert [str(question.prompts[0]).count(row["Question"]) for row in rows] == [1] * 6
     with pytest.raises(ConfigError, match="has only 5 rows for examples"):

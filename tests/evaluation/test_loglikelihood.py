@@ -111,7 +111,7 @@ def test_choices_are_not_scored_as_thinking_that_the_prompt_opens(tiny_model_dir
     """The evaluation during a training uses the same scorer."""
     scorer = _scorer(tiny_model_dir, needs_chat=True, template="Q: {input_text} A: <think>\n")
     question = Question(0, ("who?",), ("yes",), ("yes",), 0)
-    (line,) = scorer.score_questions(TASK.model_copy(update={"chat": True}), [question])
+    (line,) = scorer.score_questions(TASK.replace({"chat": True}), [question])
     expected = _expected(tiny_model_dir, "Q: who? A: <think>\n\n</think>\n\n", "yes")
     assert line["log_likelihoods"] == pytest.approx([expected], abs=1e-4)
 
@@ -119,7 +119,7 @@ def test_choices_are_not_scored_as_thinking_that_the_prompt_opens(tiny_model_dir
 def test_a_chat_task_asks_in_the_format_of_the_model(tiny_model_dir: Path) -> None:
     scorer = _scorer(tiny_model_dir, needs_chat=True)
     question = Question(0, ("who?",), ("yes",), ("yes",), 0)
-    (line,) = scorer.score_questions(TASK.model_copy(update={"chat": True}), [question])
+    (line,) = scorer.score_questions(TASK.replace({"chat": True}), [question])
     prompt = "<|im_start|>user\nwho?<|im_end|>\n<|im_start|>assistant\n"
     assert line["log_likelihoods"] == pytest.approx([_expected(tiny_model_dir, prompt, "yes")], abs=1e-4)
 
@@ -141,7 +141,7 @@ def test_a_chat_task_needs_no_chat_template(tiny_model_dir: Path, tmp_path: Path
     base = shutil.copytree(tiny_model_dir, tmp_path / "base")
     (base / "chat_template.jinja").unlink()
     question = QUESTIONS[0]
-    (line,) = _scorer(base, needs_chat=True).score_questions(TASK.model_copy(update={"chat": True}), [question])
+    (line,) = _scorer(base, needs_chat=True).score_questions(TASK.replace({"chat": True}), [question])
     expected = [_expected(base, f"User: {question.prompts[0]}\n\nAssistant:", text) for text in question.completions]
     assert line["log_likelihoods"] == pytest.approx(expected, abs=1e-4)
 
@@ -157,7 +157,7 @@ def test_a_single_choice_is_correct_if_the_model_would_write_it(tiny_model_dir: 
 
 def test_long_choices_lose_their_disadvantage_per_character(tiny_model_dir: Path) -> None:
     question = Question(0, ("who?",) * 2, (" no", " yes yes yes yes yes"), ("no", "yes yes yes yes yes"), 1)
-    tasks = [TASK, TASK.model_copy(update={"per_character": True})]
+    tasks = [TASK, TASK.replace({"per_character": True})]
     scorer = _scorer(tiny_model_dir)
     assert [scorer.score_questions(task, [question])[0]["correct"] for task in tasks] == [False, True]
 

@@ -66,7 +66,7 @@ def test_the_runs_rewards_are_suggested_but_not_used(run: TrainConfig, tmp_path:
 
 @pytest.mark.parametrize("system", [None, "Be short."])
 def test_held_out_prompts_match_training(run: TrainConfig, tmp_path: Path, system: str | None) -> None:
-    run = run.model_copy(update={"data": run.data.model_copy(update={"system": system})})
+    run = run.replace({"data.system": system})
     (tmp_path / "config.yaml").write_text(dump_yaml(run))
     trained = prepare_data(resolve(run), tmp_path, tmp_path).prompts.stored
     replace(record_settings(run, []), started=read_start_time(tmp_path)).write(tmp_path / "export")

@@ -425,7 +425,7 @@ def losses_of_rows(rank: int, world_size: int, model: Path, data: Path) -> list[
 
     def measure(use_gpu: bool) -> list[float]:
         scorer = LocalScorer(config, files)
-        scorer.load(config.model_copy(update={"use_gpu": use_gpu}), needs_chat=False)
+        scorer.load(config.replace({"use_gpu": use_gpu}), needs_chat=False)
         return [line["nats"] for line in scorer.score_rows(read_source_rows(files, None))]
 
     expected = measure(use_gpu=False)

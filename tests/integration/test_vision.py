@@ -27,7 +27,7 @@ EXAMPLE = Path(__file__).parents[2] / "examples/vision/sft.yaml"
 def test_the_example_would_start(vision_model_dir: Path, tmp_path: Path) -> None:
     paths = {"model.path": str(vision_model_dir), "data.eval": str(write_data(tmp_path, 4, seed=1))}
     config = load_config(TrainConfig, EXAMPLE, {**paths, "data.train": str(write_data(tmp_path, 4))})
-    check_run(config.model_copy(update={"run": config.run.model_copy(update={"output": str(tmp_path / "run")})}))
+    check_run(config.replace({"run.output": str(tmp_path / "run")}))
 
 
 def test_micro_batches_have_the_images_of_their_rows(vision_model_dir: Path, tmp_path: Path) -> None:

@@ -270,7 +270,7 @@ def test_a_parameter_without_state_restarts_from_the_first_step(name: str) -> No
 @pytest.mark.parametrize("name", OPTIMIZERS)
 def test_a_learning_rate_of_zero_does_not_change_a_parameter(name: str) -> None:
     named = _named(_dtype(name))
-    section = _section(name).model_copy(update={"learning_rates": {"norm": 0.0}})
+    section = _section(name).replace({"learning_rates": {"norm": 0.0}})
     optimizer = build_optimizer(named, section)
     for step in range(3):
         for key, parameter in named:

@@ -101,7 +101,7 @@ def test_after_a_failed_upgrade_the_serving_replicas_count(url: str, served_mode
             return self._plan
 
     open_server = ServeConfig(model=str(served_model_dir))
-    keyed = open_server.model_copy(update={"api_key_file": key_file})
+    keyed = open_server.replace({"api_key_file": key_file})
     for config, status in ((keyed, "RUNNING"), (open_server, "DEPLOY_FAILED")):
         plan = plan_server(config)
         start(_make_model_deployment(Keyed, plan.models[0]).bind(plan=plan), status)
@@ -122,9 +122,7 @@ def test_a_failed_upgrade_restores_what_another_program_has_deployed(url: str, s
     with pytest.raises(ServingError, match="its API key"):
         plan_deployment(config)
     with pytest.raises(ServingError, match="start_timeout_s"):
-        _replace_application(
-            plan_server(config.model_copy(update={"num_cpus": 98}), may_grow=True), previous, lambda _: None
-        )
+        _replace_application(plan_server(config.replace({"num_cpus": 98}), may_grow=True), previous, lambda _: None)
     wait_until(lambda: read_running_options(previous) == before, "Serve has the previous options", interval_s=0.2)
 
 
@@ -174,8 +172,8 @@ def test_an_application_of_another_program_is_never_changed(url: str, served_mod
             command()
     for prefix, problem in (("/a/health", "is in use by"), ("/a", "would lose requests to")):
         with pytest.raises(ServingError, match=rf"{problem} the application 'raylm' at /a/health \(not created by"):
-            deploy_app(config.model_copy(update={"app_name": "mine", "route_prefix": prefix}))
-    plan_deployment(config.model_copy(update={"app_name": "mine"}))
+            deploy_app(config.replace({"app_name": "mine", "route_prefix": prefix}))
+    plan_deployment(config.replace({"app_name": "mine"}))
 
 
 def test_a_command_names_the_application_of_another_team_and_leaves_it(

@@ -158,7 +158,7 @@ def _apply_best_layout(source: SourceConfig, layouts: list[DatasetLayout], recor
             f"{key}: {name if isinstance(name, str) else ','.join(name) or 'none'}" for key, name in columns.items()
         )
         logger.info("%s", format_labeled([("columns", ", ".join(mapping))]))
-    return source.model_copy(update={"columns": columns, "format": best.format})
+    return source.replace({"columns": columns, "format": best.format})
 
 
 def _fit_layout(trained: DatasetLayout, names: Collection[str]) -> DatasetLayout | None:

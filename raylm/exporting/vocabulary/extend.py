@@ -74,7 +74,7 @@ def run_extension(config: VocabularyConfig) -> VocabularyResult:
         RaylmError: The settings, model or data can't be used.
     """
     output = Path(config.output).expanduser()
-    config = config.model_copy(update={"revision": resolve_commit(config.model, config.revision)})
+    config = config.replace({"revision": resolve_commit(config.model, config.revision)})
     old_vocab_size = check_extension(config)
     config = resolve_models(config)
     folder = fetch_model(resolve_model_folder(config.model), config.revision, weights=False)

@@ -112,7 +112,7 @@ class Engine(Protocol):
 def make_row_sampling(config: BatchSamplingConfig, key: str | int) -> SamplingConfig:
     """Returns one row's sampling settings. Its seed depends only on `config.seed` and `key`, not on other rows."""
     seed = None if config.temperature == 0 else derive_seed(config.seed, key)
-    return config.sampling.model_copy(update={"seed": seed})
+    return config.sampling.replace({"seed": seed})
 
 
 def add_system_prompt(messages: Sequence[Message], system: str | None) -> list[Message]:

@@ -104,13 +104,13 @@ class ExportRecord:
     def configure_base(self, config: _LoadingT) -> _LoadingT:
         """Returns a base model's settings with those that training gave it. The user's own win."""
         options = self.image_processor | config.image_processor
-        return config.model_copy(update={"rope": config.rope or self.rope, "image_processor": options})
+        return config.replace({"rope": config.rope or self.rope, "image_processor": options})
 
     def configure_prompt(self, config: InferenceConfig) -> InferenceConfig:
         """Returns the settings with the trained system prompt and template variables. The user's own win."""
         system = self.system if config.system is None else config.system
         variables = self.chat_template_kwargs | config.chat_template_kwargs
-        return config.model_copy(update={"system": system, "chat_template_kwargs": variables})
+        return config.replace({"system": system, "chat_template_kwargs": variables})
 
     def add_template(self, tokenizer: "PreTrainedTokenizerBase") -> "ExportRecord":
         """Returns the record with a tokenizer's chat template, and that template's defaults."""

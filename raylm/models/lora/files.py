@@ -187,7 +187,7 @@ def adopt_adapter_settings(config: LoraConfig) -> LoraConfig:
         raise ModelError("lora.dropout", f"PEFT does not support it for the experts of {where}.", "Set lora.dropout=0.")
     if "dropout" not in config.model_fields_set:
         settings["dropout"] = adapter_config.get("lora_dropout") or 0.0
-    return config.model_copy(update={**settings, "adapter": to_location(folder)})
+    return config.replace({**settings, "adapter": to_location(folder)})
 
 
 def _read_targets(tensors: Iterable[str], config: LoraConfig) -> tuple[str, ...]:

@@ -179,7 +179,7 @@ def _check_settings_apply(config: TrainConfig, expected: Tensor) -> None:
     name = _get_name(config)
     if not expected[-1].any(dim=-1).all():
         raise ConfigError("optimizer.name", f"{name} leaves weights unchanged.", "Update all of self.param_groups.")
-    without_decay = config.model_copy(update={"optimizer": config.optimizer.model_copy(update={"weight_decay": 0.0})})
+    without_decay = config.replace({"optimizer.weight_decay": 0.0})
     if config.optimizer.weight_decay and torch.equal(_SingleLoop(without_decay).train(), expected):
         raise ConfigError("optimizer.weight_decay", f"{name} ignores it.", "Remove it, or read group['weight_decay'].")
     if torch.equal(_SingleLoop(config).train(schedule=[1.0] * len(_SCHEDULE)), expected):
@@ -200,7 +200,7 @@ class _PlainLoop:
             "learning_rates": {_SECOND_BLOCK: _RATE / 2} if config.optimizer.learning_rates else {},
             "weight_decay": 0.1 if config.optimizer.weight_decay else 0.0,
         }
-        self.config = config.optimizer.model_copy(update=changes)
+        self.config = config.optimizer.replace(changes)
         self.optimizer = self.build()
         self.rates = [group["lr"] for group in self.optimizer.param_groups]
 

@@ -154,10 +154,9 @@ def build_meta_module(config: TrainConfig, precision: str) -> tuple[LossModule, 
     attention = choose_reference_attention(model) if has_sparse_attention(model.config) else "segments"
     model.set_attn_implementation(resolve_attention(attention, torch.device("cpu")))
     model.config.use_cache = False
-    # After a trace of a compiled block, PyTorch would never compile its code again in this process.
-    training = config.training.model_copy(update={"compile": False})
     with torch.device("meta"):
-        model = prepare_model(model, config.model_copy(update={"training": training}))
+        # After a trace of a compiled block, PyTorch would never compile its code again in this process.
+        model = prepare_model(model, config.replace({"training.compile": False}))
         if config.method.quantized:
             replace_with_nf4_experts(get_decoder_blocks(model))
         module = LossModule(model)

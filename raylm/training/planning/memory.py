@@ -145,9 +145,10 @@ def estimate_file_bytes(config: TrainConfig, module: LossModule) -> tuple[int, i
 
 
 def _replace_strategy(config: TrainConfig, strategy: str, settings: dict[str, Any]) -> TrainConfig:
-    num_workers = 1 if strategy == "single" else config.cluster.num_workers
-    return config.replace_layout(num_workers, strategy, config.training.micro_batch_tokens).model_copy(
-        update={
+    return config.replace(
+        {
+            "cluster.num_workers": 1 if strategy == "single" else config.cluster.num_workers,
+            "training.strategy": strategy,
             "fsdp": FsdpConfig(**settings) if strategy == "fsdp" else FsdpConfig(),
             "deepspeed": DeepspeedConfig(**settings) if strategy == "deepspeed" else DeepspeedConfig(),
         }

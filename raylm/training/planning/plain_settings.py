@@ -119,7 +119,7 @@ def _list_last_resorts(config: TrainConfig, machines: Machines, *, resumes: bool
 
 def _find_plain_attention(config: TrainConfig) -> str:
     try:
-        module = load_estimator(config.replace_checkpointing(False), "fp32").module
+        module = load_estimator(config.replace({"training.gradient_checkpointing": False}), "fp32").module
     except Exception:  # a model's own code may train, but not be prepared without weights
         return "eager"
     model = unwrap_model(module.model)

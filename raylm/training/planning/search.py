@@ -238,7 +238,7 @@ class _Search:
         """
         use_gpu = self._machines.use_gpu
         tokens = tokens or self._config.training.micro_batch_limit
-        planned = self._planned.replace_layout(num_workers, strategy, tokens)
+        planned = Layout(num_workers, strategy, tokens).apply(self._planned)
         memory = self._estimator.estimate(
             planned,
             self._workload.describe_micro_batch(self._planned) if traces else None,
@@ -252,9 +252,8 @@ class _Search:
         if not use_gpu:
             required_bytes += memory.host - self._estimator.count_mapped_bytes(planned)
         requested = self._config.cluster.num_workers
-        chosen = self._config.replace_layout(
-            num_workers if use_gpu and requested == "auto" else requested, strategy, tokens
-        )
+        workers = num_workers if use_gpu and requested == "auto" else requested
+        chosen = Layout(workers, strategy, tokens).apply(self._config)
         return LayoutEstimate(chosen, self._machines, self._estimator, memory, required_bytes, self._engine)
 
     def _count_busy_workers(self, num_gpus: int) -> int:

@@ -2,7 +2,6 @@
 
 from collections.abc import Mapping
 
-from raylm.config.base import BaseConfig
 from raylm.config.data import SourceConfig
 from raylm.config.rollout import RewardConfig
 from raylm.config.train import TrainConfig
@@ -41,26 +40,21 @@ class HubPins:
         """Returns the configuration with commits as the revisions of the policy, the teacher and reward models."""
         model = config.model
         objective = config.objective
-        sections: dict[str, BaseConfig] = {
-            "model": model.model_copy(update={"revision": self._resolve_model(model.path, model.revision)})
-        }
+        pins: dict[str, object] = {"model.revision": self._resolve_model(model.path, model.revision)}
         if objective.teacher:
-            commit = self._resolve_model(objective.teacher, objective.teacher_revision)
-            sections["objective"] = objective.model_copy(update={"teacher_revision": commit})
+            pins["objective.teacher_revision"] = self._resolve_model(objective.teacher, objective.teacher_revision)
         if config.rollout:
-            rewards = tuple(map(self._pin_reward, config.rollout.rewards))
-            sections["rollout"] = config.rollout.model_copy(update={"rewards": rewards})
-        return config.model_copy(update=sections)
+            pins["rollout.rewards"] = tuple(map(self._pin_reward, config.rollout.rewards))
+        return config.replace(pins)
 
     def apply(self, sources: tuple[SourceConfig, ...]) -> tuple[SourceConfig, ...]:
         """Returns the datasets with the commits that are already pinned."""
-        return tuple(one.model_copy(update={"revision": self._look_up(one.path, one.revision)}) for one in sources)
+        return tuple(one.replace({"revision": self._look_up(one.path, one.revision)}) for one in sources)
 
     def _pin_reward(self, source: RewardConfig) -> RewardConfig:
         if source.is_function:
             return source
-        commit = self._resolve_model(source.path, source.revision)
-        return source.model_copy(update={"revision": commit})
+        return source.replace({"revision": self._resolve_model(source.path, source.revision)})
 
     def _resolve_model(self, path: str, revision: str | None) -> str | None:
         commit = resolve_commit(path, self._look_up(path, revision))

@@ -64,7 +64,7 @@ def _plan_comparison(spec: CommandSpec, config: InferenceConfig, run: EnginePlan
         raise ModelError(spec.run_name, "its base isn't on this machine or the Hugging Face Hub.")
     settings = run.config.model_dump(include={"system", "chat_template_kwargs"})
     settings |= {"model": spec.base, "revision": spec.base_revision}
-    base_config = run.record.configure_base(config.model_copy(update=settings))
+    base_config = run.record.configure_base(config.replace(settings))
     base, tuned = plan_engines([base_config, config], GenerationLoad())
     return {spec.run_name: tuned, f"{derive_model_name(spec.base)} (base)": base}
 

@@ -49,8 +49,7 @@ def _check_cached(config_json: str) -> CheckedRows:
         from raylm.data.inspection.preview import check_dataset, preview_rows
         from raylm.training.preflight import check_planned_run
 
-        run = config.run.model_copy(update={"output": empty_run_dir})
-        resolved = check_planned_run(config.model_copy(update={"run": run}))
+        resolved = check_planned_run(config.replace({"run.output": empty_run_dir}))
     objective = resolved.config.objective
     train = resolved.open_train()
     report = check_dataset(train.copy_with(setting=train.files[0].path), objective)

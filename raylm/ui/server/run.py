@@ -97,7 +97,7 @@ def run_ui(config: UiConfig) -> Iterator[UiEndpoint]:
     with (
         clean_up_processes(),
         _connect_to_cluster(config.cluster_address) as address,
-        _run_uvicorn(config.model_copy(update={"cluster_address": address}), token) as endpoint,
+        _run_uvicorn(config.replace({"cluster_address": address}), token) as endpoint,
     ):
         yield endpoint
 

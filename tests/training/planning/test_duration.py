@@ -60,5 +60,7 @@ def test_checkpointed_blocks_repeat_their_forward_pass(model: Path, setting: str
     lengths = np.array([100])
     blocks = module.count_flops(tokens=0.5, loss_tokens=0)
     blocks -= count_attention_flops(module.model.config, lengths, computed_ratio=0.5)  # a tree always repeats this
-    plain = blocks + count_extra_flops(module, config.replace_checkpointing(False), lengths, computed_ratio=0.5)
+    plain = blocks + count_extra_flops(
+        module, config.replace({"training.gradient_checkpointing": False}), lengths, computed_ratio=0.5
+    )
     assert blocks + count_extra_flops(module, config, lengths, computed_ratio=0.5) == pytest.approx(factor * plain)

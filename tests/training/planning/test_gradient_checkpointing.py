@@ -52,5 +52,5 @@ def test_a_token_of_qlora_on_8b_needs_at_most_275_kib(tmp_path: Path) -> None:
     for tokens in (8192, 16384):
         lengths = (f"data.max_seq_len={tokens}", f"training.micro_batch_tokens={tokens}")
         config = make_config(model, tmp_path, "training.method=qlora", *lengths)
-        peaks.append(plan_memory(config.replace_checkpointing("offload")).peak)
+        peaks.append(plan_memory(config.replace({"training.gradient_checkpointing": "offload"})).peak)
     assert 240 < (peaks[1] - peaks[0]) / 8192 / 1024 <= 275

@@ -59,8 +59,8 @@ def test_the_plan_counts_the_other_blocks(method: str, setting: int, num_blocks:
     """Two of the five blocks are gathered anyway. Full fine-tuning saves bf16 copies, which count as activations."""
     model = save_without_weights(LlamaConfig(num_hidden_layers=5, **LLAMA_3_8B), tmp_path)
     config = make_config(model, tmp_path, *ZERO_3, f"training.method={method}", "data.max_seq_len=8")
-    checkpointed = plan_memory(config.replace_checkpointing(True))
-    memory = plan_memory(config.replace_checkpointing(setting))
+    checkpointed = plan_memory(config.replace({"training.gradient_checkpointing": True}))
+    memory = plan_memory(config.replace({"training.gradient_checkpointing": setting}))
     assert (memory.communication - checkpointed.communication) / BLOCK_BYTES == pytest.approx(num_blocks, abs=0.1)
     assert memory.peak - checkpointed.peak >= num_blocks * BLOCK_BYTES
 
