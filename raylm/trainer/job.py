@@ -112,6 +112,14 @@ class WorkerJob:
         max_time_s = self.config.training.max_time_s
         return None if max_time_s is None else self.start_time + max_time_s
 
+    def check_planned(self) -> None:
+        """Asserts that the driver has chosen these values, for which `auto` would mean a stand-in on the workers."""
+        config = self.config
+        training = config.training
+        batches = (training.global_batch_size, training.micro_batch_tokens, training.num_epochs)
+        planned = (*batches, config.data.max_seq_len, config.optimizer.learning_rate)
+        assert "auto" not in planned, f"the job wasn't fully planned: {planned}"
+
     def read_start_step(self) -> int:
         """Returns the step of `start_from`, or 0 without a checkpoint."""
         return retry(read_meta, self.start_from).step if self.start_from else 0

@@ -81,6 +81,7 @@ def train_worker(
         host_share: The fraction of the node's host memory that this worker may use.
         report: Tells the launcher about new metrics and checkpoints.
     """
+    job.check_planned()
     config = job.config
     rank = channel.rank
     channel.send(HostFound(describe_host()))

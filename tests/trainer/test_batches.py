@@ -75,3 +75,10 @@ def test_the_progress_line_shows_a_wait_for_data_until_it_ends(
 def test_bad_data_stop_a_single_worker_with_a_checkpoint(tiny_model_dir: Path, tmp_path: Path) -> None:
     train_until_bad_data(0, 1, make_config(tiny_model_dir, tmp_path), 1)
     assert [read_meta(path).step for path in list_checkpoints(tmp_path / "checkpoints")] == [1]
+
+
+def test_a_job_that_still_says_auto_does_not_start(tiny_model_dir: Path, tmp_path: Path) -> None:
+    config = make_config(tiny_model_dir, tmp_path, "training.micro_batch_tokens=auto")
+    data = GivenData(ROWS.to_table(), make_plan(config, ROWS))
+    with pytest.raises(AssertionError, match="auto"):
+        train_worker(make_job(config), data, CPU, rank=0, world_size=1)
