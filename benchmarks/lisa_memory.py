@@ -79,7 +79,7 @@ def _work(method: str, options: argparse.Namespace) -> None:
     from raylm.objectives.module import LossModule
     from raylm.optim.build import build_optimizer
     from raylm.trainer.callbacks.evaluation import evaluate
-    from raylm.trainer.callbacks.lisa import Lisa
+    from raylm.trainer.methods.lisa import Lisa
     from raylm.trainer.step import train_step
     from raylm.trainer.strategies.base import SingleStrategy
     from raylm.training.callbacks import Run

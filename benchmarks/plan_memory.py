@@ -140,7 +140,7 @@ def _work(options: argparse.Namespace) -> None:
     from raylm.objectives.load import load_weights
     from raylm.objectives.roles import make_policy_use
     from raylm.optim.build import build_optimizer
-    from raylm.trainer.callbacks.lisa import Lisa
+    from raylm.trainer.methods.lisa import Lisa
     from raylm.trainer.step import train_step
     from raylm.trainer.strategies.build import build_strategy
 

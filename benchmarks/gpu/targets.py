@@ -43,7 +43,7 @@ from raylm.data.batching.batch import collate
 from raylm.models.load import load_model_config, select_attention
 from raylm.objectives.build import make_module
 from raylm.optim.build import build_optimizer
-from raylm.trainer.callbacks.lisa import Lisa
+from raylm.trainer.methods.lisa import Lisa
 from raylm.trainer.step import train_step
 from raylm.trainer.strategies.build import build_strategy
 from raylm.training.data.workload import MicroBatchShape

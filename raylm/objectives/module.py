@@ -159,7 +159,7 @@ class LossModule(nn.Module):
     def named_trainable_parameters(self) -> list[tuple[str, nn.Parameter]]:
         """Returns the parameters that required gradients when this object was created, with their names in the model.
 
-        Some may be frozen at the moment (trainer/callbacks/lisa.py).
+        Some may be frozen at the moment (trainer/methods/lisa.py).
         """
         return [(name, p) for name, p in self.model.named_parameters() if name in self._trainable]
 

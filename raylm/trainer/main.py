@@ -161,7 +161,7 @@ def build_callbacks(
             measures.append(rollouts.evaluate)
     lisa = None
     if training.method == "lisa":
-        from raylm.trainer.callbacks.lisa import Lisa
+        from raylm.trainer.methods.lisa import Lisa
 
         lisa = Lisa(config.lisa, module.model, module.named_trainable_parameters(), seed=config.run.seed)
         yield lisa

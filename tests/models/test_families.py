@@ -22,7 +22,7 @@ from raylm.objectives.module import LossModule
 from raylm.objectives.probe import PackingError
 from raylm.objectives.roles import POLICY, ModelUse
 from raylm.optim.build import build_optimizer
-from raylm.trainer.callbacks.lisa import Lisa
+from raylm.trainer.methods.lisa import Lisa
 from raylm.trainer.step import train_step
 from raylm.trainer.strategies.base import SingleStrategy
 from tests.support.families import BATCH, CPU, EXPERTS, FAMILIES, build_config, build_random_model, compute_eager_losses

@@ -56,6 +56,7 @@ TRAINER_STAGES = [
     ("host_memory", "strategies"),
     ("step", "micro_batches"),
     ("callbacks",),
+    ("methods",),
     ("data", "loop", "overview"),
     ("main",),
 ]

@@ -38,7 +38,7 @@ from raylm.utils.device import autocast
 from raylm.utils.dtypes import DTYPES
 
 if TYPE_CHECKING:
-    from raylm.trainer.callbacks.lisa import Lisa
+    from raylm.trainer.methods.lisa import Lisa
 
 logger = logging.getLogger(__name__)
 

@@ -35,7 +35,7 @@ logger = logging.getLogger(__name__)
 
 def check_method(config: TrainConfig, model_config: "PretrainedConfig") -> None:
     """Raises RaylmError if the model does not support the method, or a pattern matches no module or parameter."""
-    from raylm.trainer.callbacks.lisa import check_lisa
+    from raylm.trainer.methods.lisa import check_lisa
 
     method = config.method
     training = config.training

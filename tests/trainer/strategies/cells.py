@@ -87,9 +87,9 @@ def _losses(rank: int, world_size: int, config: TrainConfig, steps: int) -> list
     from raylm.data.batching.batch import collate
     from raylm.runs.run_dir import RunDir
     from raylm.trainer.callbacks.hessian import HessianEstimate
-    from raylm.trainer.callbacks.lisa import Lisa
     from raylm.trainer.job import WorkerJob
     from raylm.trainer.loop import train_loop
+    from raylm.trainer.methods.lisa import Lisa
     from raylm.training.callbacks import Callback, Run, StepResult
 
     class Recorder(Callback):

@@ -18,8 +18,8 @@ from raylm.config.train import TrainConfig
 from raylm.objectives.module import LossModule
 from raylm.optim.build import build_optimizer
 from raylm.runs.checkpoints.layout import format_checkpoint_name
-from raylm.trainer.callbacks.lisa import Lisa
 from raylm.trainer.callbacks.online_reference import _overwrite_weights
+from raylm.trainer.methods.lisa import Lisa
 from raylm.trainer.step import train_step
 from raylm.trainer.strategies.base import Strategy
 from raylm.trainer.strategies.build import build_strategy

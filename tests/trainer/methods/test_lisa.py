@@ -17,7 +17,7 @@ from raylm.models.load import build_meta_model, load_model
 from raylm.objectives.module import LossModule
 from raylm.optim.build import build_optimizer
 from raylm.runs.checkpoints.layout import find_newest_checkpoint
-from raylm.trainer.callbacks.lisa import Lisa, check_lisa
+from raylm.trainer.methods.lisa import Lisa, check_lisa
 from raylm.trainer.step import train_step
 from raylm.trainer.strategies.build import build_strategy
 from tests.support.ranks import Ranks

@@ -1,0 +1,1 @@
+"""Training methods, one class each. base.py has the interface."""
