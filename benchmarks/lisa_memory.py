@@ -71,8 +71,10 @@ def _work(method: str, options: argparse.Namespace) -> None:
     """Trains with one method. The last turn reports the held-out loss before and after the training."""
     import torch
 
+    from raylm.config.load import load_config
     from raylm.config.shared import ModelConfig
-    from raylm.config.trainer import LisaConfig, LoraConfig, OptimizerConfig
+    from raylm.config.train import TrainConfig
+    from raylm.config.trainer import LoraConfig, OptimizerConfig
     from raylm.models.files.folder import resolve_model_folder
     from raylm.models.load import load_model
     from raylm.models.lora.apply import add_lora
@@ -93,7 +95,7 @@ def _work(method: str, options: argparse.Namespace) -> None:
     module = LossModule(model)
     optimizer = OptimizerConfig(learning_rate=RATES[method])
     strategy = SingleStrategy(module, lambda named: build_optimizer(named, optimizer), device)
-    lisa = Lisa(LisaConfig(interval_steps=options.interval_steps), model, module.named_trainable_parameters(), seed=0)
+    lisa = Lisa(load_config(TrainConfig, {"model": SMOLLM2, "data": "unused.jsonl", "method": "lisa"}))
     gradients = 0
     update = strategy.optimizer_step
 
@@ -113,7 +115,7 @@ def _work(method: str, options: argparse.Namespace) -> None:
         batch = next(stream)
         started = time.perf_counter()
         if method == "LISA" and step % options.interval_steps == 0:
-            strategy.train_only(lisa.select_parameters(step // options.interval_steps))
+            strategy.train_only(lisa.select_parameters(module, step // options.interval_steps))
         output = train_step(strategy, [batch], max_grad_norm=1.0, precision="fp32", step=step)
         seconds = time.perf_counter() - started
         states = (value for slots in strategy.optimizer.state.values() for value in slots.values())

@@ -190,7 +190,7 @@ def _work(options: argparse.Namespace) -> None:
     )
     lisa = None
     if config.training.method == "lisa":
-        lisa = Lisa(config.lisa, module.model, module.named_trainable_parameters(), seed=0)
+        lisa = Lisa(config)
     held = 0
     update = strategy.optimizer_step
 
@@ -207,7 +207,7 @@ def _work(options: argparse.Namespace) -> None:
     vocabulary = model.config.vocab_size
     for step in range(options.steps):
         if lisa:  # one step early, so that the blocks of the third step have optimizer state
-            strategy.train_only(lisa.select_parameters((step + 1) // config.lisa.interval_steps))
+            strategy.train_only(lisa.select_parameters(module, (step + 1) // config.lisa.interval_steps))
         if options.allocations and late and step == 1:
             gc.collect()
             base = _held() - held_before

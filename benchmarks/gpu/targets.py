@@ -172,13 +172,13 @@ def measure(config: TrainConfig, device: torch.device) -> dict[str, float]:
     )
     lisa = None
     if config.training.method == "lisa":
-        lisa = Lisa(config.lisa, module.model, module.named_trainable_parameters(), seed=0)
+        lisa = Lisa(config)
     rng = np.random.default_rng(strategy.rank)
     shape = (count_micro_batches(config), config.max_seq_len)
     for step in range(4 if lisa else 2):  # the second step has optimizer state
         interval, position = divmod(step, config.lisa.interval_steps)
         if lisa and position == 0:
-            strategy.train_only(lisa.select_parameters(interval))
+            strategy.train_only(lisa.select_parameters(module, interval))
         rows = rng.integers(3, module.model.config.vocab_size, shape, dtype=np.int32)
         batches = [collate([row], [np.ones(len(row), bool)]) for row in rows]
         started = time.perf_counter()

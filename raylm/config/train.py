@@ -91,7 +91,7 @@ class TrainConfig(BaseConfig):
         strategy = self.training.strategy
         if "lora" in given and not self.method.adapter:
             raise ValueError(f"the lora section can't be combined with method={method}. Set method=lora, or lora=null")
-        if "lisa" in given and method != "lisa":
+        if "lisa" in given and not self.method.rotates_blocks:
             raise ValueError(f"the lisa section can't be combined with method={method}. Set method=lisa, or lisa=null")
         for name in ("fsdp", "deepspeed"):
             if name in given and strategy != name:
@@ -127,19 +127,18 @@ class TrainConfig(BaseConfig):
                 "weights. Set method=full or lisa, or remove training.freeze. With LoRA, choose the layers "
                 "to train, as in lora.target_modules=[layers.10,layers.11]"
             )
-        if method == "lisa" and training.ema_decay:
-            raise ValueError("training.ema_decay can't be combined with method=lisa. Set ema_decay=null")
-        if method == "qlora" and training.compile:
-            raise ValueError("training.compile can't be combined with method=qlora. Set compile=false")
-        if method == "qlora" and self.rollout:
+        if self.method.rotates_blocks and training.ema_decay:
+            raise ValueError(f"training.ema_decay can't be combined with method={method}. Set ema_decay=null")
+        if self.method.quantized and training.compile:
+            raise ValueError(f"training.compile can't be combined with method={method}. Set compile=false")
+        if self.method.quantized and self.rollout:
             raise ValueError(
-                "method=qlora can't be combined with rollout, whose engines generate with the original "
+                f"method={method} can't be combined with rollout, whose engines generate with the original "
                 "weights. Set method=lora"
             )
-        if method == "trainable_tokens" and self.objective.name == "reward":
+        if not self.method.trains_blocks and self.objective.name == "reward":
             raise ValueError(
-                "method=trainable_tokens can't be combined with objective=reward, which trains a score "
-                "head. Set method=lora"
+                f"method={method} can't be combined with objective=reward, which trains a score head. Set method=lora"
             )
         return self
 
@@ -163,8 +162,8 @@ class TrainConfig(BaseConfig):
         if self.strategy != "deepspeed":
             return self
         remedy = "Set strategy=fsdp and deepspeed=null"
-        if self.training.method == "qlora":
-            raise ValueError(f"method=qlora can't be combined with strategy=deepspeed. {remedy}")
+        if self.method.quantized:
+            raise ValueError(f"method={self.training.method} can't be combined with strategy=deepspeed. {remedy}")
         if self.training.ema_decay:
             raise ValueError(f"training.ema_decay can't be combined with strategy=deepspeed. {remedy}")
         if self.training.compile:
@@ -381,7 +380,7 @@ class TrainConfig(BaseConfig):
         """
         is_on_host = self.strategy == "fsdp" and self.fsdp.cpu_offload
         can_offload = self.strategy != "deepspeed" and not is_on_host
-        return self.training.method == "lisa" and can_offload and precision != "fp32"
+        return self.method.rotates_blocks and can_offload and precision != "fp32"
 
     @property
     def strategy(self) -> str:

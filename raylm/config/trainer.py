@@ -26,28 +26,32 @@ class MethodSpec:
     """Properties of a training method.
 
     Attributes:
+        class_name: Its class in trainer/methods/, as `module:Class`.
         adapter: Trains low-rank adapters, which are saved in a folder of their own.
         merges: Its changes are added to the base weights for the export.
         quantized: The frozen weights are stored as NF4; the export adds the changes to the original weights.
         freezes: Supports `training.freeze`.
         trains_blocks: Updates decoder blocks, whose learning rate depends on the model's width.
+        rotates_blocks: Trains a few blocks at a time, as the `lisa` section says. Frozen ones lose optimizer state.
         rate_factor: Its learning rate relative to full fine-tuning's (optim/learning_rate.py).
     """
 
+    class_name: str = "base:Method"
     adapter: bool = False
     merges: bool = False
     quantized: bool = False
     freezes: bool = False
     trains_blocks: bool = True
+    rotates_blocks: bool = False
     rate_factor: float = 1
 
 
 METHODS = {
     "full": MethodSpec(freezes=True),
-    "lora": MethodSpec(adapter=True, merges=True, rate_factor=20),
-    "qlora": MethodSpec(adapter=True, merges=True, quantized=True, rate_factor=20),
-    "lisa": MethodSpec(freezes=True, rate_factor=5),
-    "trainable_tokens": MethodSpec(merges=True, trains_blocks=False, rate_factor=100),
+    "lora": MethodSpec(class_name="lora:Lora", adapter=True, merges=True, rate_factor=20),
+    "qlora": MethodSpec(class_name="lora:Lora", adapter=True, merges=True, quantized=True, rate_factor=20),
+    "lisa": MethodSpec(class_name="lisa:Lisa", freezes=True, rotates_blocks=True, rate_factor=5),
+    "trainable_tokens": MethodSpec(class_name="tokens:Tokens", merges=True, trains_blocks=False, rate_factor=100),
 }
 STRATEGIES = ("single", "ddp", "fsdp", "deepspeed")
 
@@ -62,7 +66,7 @@ def _check_one_interval(config: BaseConfig, *names: str) -> None:
 class TrainerConfig(BaseConfig):
     """A training run's method, strategy, batch size and length."""
 
-    method: Literal["full", "lora", "qlora", "lisa", "trainable_tokens"] = "lora"
+    method: Literal[tuple(METHODS)] = "lora"  # type: ignore[valid-type]
     """What to train. `full`: all weights (full fine-tuning). `lora`: low-rank adapters (see the `lora` section).
     `qlora`: LoRA on decoder blocks quantized to 4 bits. `lisa`: a few decoder blocks at a time (see the `lisa`
     section). `trainable_tokens`: only the input and output embeddings of tokens added by `raylm vocab extend`."""

@@ -48,7 +48,7 @@ def prepare_model(model: "PreTrainedModel", config: TrainConfig) -> "PreTrainedM
             model = continue_adapter(model, lora)
         else:
             model = add_lora(model, lora, seed=config.run.seed, vision_tower=config.training.vision_tower)
-    elif config.training.method == "trainable_tokens":
+    elif not config.method.trains_blocks:
         model = add_trainable_tokens(model)
     else:
         for module in find_audio_modules(model).values():

@@ -13,7 +13,7 @@ def check_optimizer_use(config: TrainConfig) -> None:
     name = config.optimizer.name
     schedule = config.schedule_name
     spec = get_optimizer_spec(name)
-    is_lisa = config.training.method == "lisa"
+    method = config.training.method
 
     def refuse(setting: str, remedy: str = "Set optimizer=adamw.") -> NoReturn:
         raise ConfigError("optimizer.name", f"{name} can't be combined with {setting}.", remedy)
@@ -25,8 +25,8 @@ def check_optimizer_use(config: TrainConfig) -> None:
         refuse("fsdp.shard_size: it gathers full matrices from all ranks", "Set fsdp.shard_size=null, or use adamw.")
     if "rank" in spec.options and config.method.adapter and config.optimizer.learning_rate == "auto":
         refuse("LoRA's default learning rate: it's a low-rank alternative to adapters", "Set method=full.")
-    if spec.averages and is_lisa:
-        refuse("method=lisa, which discards frozen blocks' averages")
+    if spec.averages and config.method.rotates_blocks:
+        refuse(f"method={method}, which discards frozen blocks' averages")
     if spec.averages and config.training.ema_decay:
         refuse("training.ema_decay: it already averages weights", "Remove ema_decay.")
     if spec.averages and schedule != "constant":
@@ -34,10 +34,10 @@ def check_optimizer_use(config: TrainConfig) -> None:
         refuse(f"schedule={schedule}: averaging replaces learning rate decay", remedy)
     if spec.estimates_curvature and config.objective.name != "sft":
         refuse(f"objective={config.objective.name}: it estimates curvature from the next-token loss")
-    if spec.paged and is_lisa:
+    if spec.paged and config.method.rotates_blocks:
         remedy = f"Set optimizer={name.removeprefix('paged_')}."
-        refuse("method=lisa: bitsandbytes never frees frozen blocks' paged memory", remedy)
-    if spec.estimates_curvature and is_lisa:
+        refuse(f"method={method}: bitsandbytes never frees frozen blocks' paged memory", remedy)
+    if spec.estimates_curvature and config.method.rotates_blocks:
         hessian_interval = int({**spec.options, **config.optimizer.options}["hessian_interval_steps"])
         interval = config.lisa.interval_steps
         if interval % hessian_interval:

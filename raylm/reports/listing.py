@@ -178,7 +178,7 @@ def _add_default_sections(settings: dict[str, Any]) -> dict[str, Any]:
         return settings
     sections = {
         "lora": (config.method.adapter, config.lora),
-        "lisa": (config.training.method == "lisa", config.lisa),
+        "lisa": (config.method.rotates_blocks, config.lisa),
         "fsdp": (config.strategy == "fsdp", config.fsdp),
         "deepspeed": (config.strategy == "deepspeed", config.deepspeed),
     }

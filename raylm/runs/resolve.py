@@ -12,6 +12,7 @@ from pathlib import Path
 
 from raylm.config.base import ConfigT, Mark
 from raylm.config.names import map_marked
+from raylm.config.trainer import METHODS, MethodSpec
 from raylm.errors import ModelError, NotExportedError, RaylmError, RunDirError, StorageError
 from raylm.models.files.download import MODEL_CONFIGS, open_model_uri
 from raylm.models.files.export_record import ExportRecord, read_record
@@ -152,7 +153,7 @@ def _add_run(model: ResolvedModel, folder: AnyPath, record: ExportRecord | None,
             model,
             base=_find_parent(run, attempt, "model.path", fingerprint_model),
             base_revision=source["revision"],
-            is_qlora=attempt.settings["training"]["method"] == "qlora",
+            is_qlora=METHODS.get(attempt.settings["training"]["method"], MethodSpec()).quantized,
         )
     if record is None:
         return model

@@ -48,6 +48,7 @@ from raylm.trainer.data import WorkerData, receive_steps
 from raylm.trainer.host_memory import choose_experts_folder
 from raylm.trainer.job import THIS_PROCESS, Launcher, Report, WorkerJob, WorkerResult
 from raylm.trainer.loop import train_loop
+from raylm.trainer.methods.base import load_method
 from raylm.trainer.model_files import fetch_models
 from raylm.trainer.overview import log_overview
 from raylm.trainer.strategies.base import Strategy
@@ -138,7 +139,6 @@ def build_callbacks(
     """Yields all callbacks of a run in the order in which they are called. Imports only those that the run uses."""
     config = run.config
     training = run.config.training
-    module = run.strategy.module
     measures: list[Callable[[Run], dict[str, float]]] = []
     if data.evaluation:
         measures.append(lambda run: evaluate(run, data.read_evaluation(run), config.data.eval_names))
@@ -159,16 +159,12 @@ def build_callbacks(
         yield rollouts
         if config.data.has_evaluation:
             measures.append(rollouts.evaluate)
-    lisa = None
-    if training.method == "lisa":
-        from raylm.trainer.methods.lisa import Lisa
-
-        lisa = Lisa(config.lisa, module.model, module.named_trainable_parameters(), seed=config.run.seed)
-        yield lisa
+    method = load_method(config)
+    yield method
     if training.check_gradients is True or (training.check_gradients == "auto" and run.strategy.device.type != "cpu"):
         from raylm.trainer.callbacks.gradient_check import GradientCheck
 
-        yield GradientCheck(lisa)
+        yield GradientCheck(method.select_weights)
     if config.objective.spec.needs_reference:
         from raylm.trainer.callbacks.reference import Reference
 
@@ -217,8 +213,8 @@ def _report_model(module: LossModule, config: TrainConfig, channel: Channel) -> 
     total = sum(count_original_elements(module).values())
     trained = module.num_trainable
     channel.send(ModelLoaded(Phase.PLACING_MODEL, parameters=total, trainable_parameters=trained))
-    if config.training.method == "lisa":
-        details.info("LISA trains %s of %s parameters, a few layers at a time", f"{trained:,}", f"{total:,}")
+    if config.method.rotates_blocks:
+        details.info("%s of %s parameters are trained, a few layers at a time", f"{trained:,}", f"{total:,}")
     else:
         details.info("%s of %s parameters are trained (%.3g%%)", f"{trained:,}", f"{total:,}", 100 * trained / total)
     details.info("attention implementation: %s", get_attention(module.model).removeprefix("raylm_"))

@@ -12,6 +12,7 @@ from raylm.config.train import TrainConfig
 from raylm.errors import join_names
 from raylm.storage.filesystem import format_path
 from raylm.trainer.job import Launcher, WorkerJob
+from raylm.trainer.methods.base import load_method
 from raylm.utils.formatting import format_count, format_labeled
 
 logger = logging.getLogger(__name__)
@@ -36,7 +37,7 @@ def log_overview(
     config = job.config
     workers = ", ".join(f"{count} on {name}" for name, count in Counter(place.device for place in places).items())
     rows = [
-        ("method", f"{_describe_method(config)}, objective {config.objective.name}"),
+        ("method", f"{load_method(config).describe()}, objective {config.objective.name}"),
         ("workers", ", ".join(filter(None, (workers, precision, _describe_strategy(config))))),
         ("runs in", _describe_launch(launcher, places)),
         ("output", format_path(str(job.run_dir.store))),
@@ -55,17 +56,6 @@ def _describe_launch(launcher: Launcher, places: list[_Place]) -> str:
     hostnames = sorted({place.node_id: place.hostname for place in places}.values())  # nodes can share a name
     workers = format_count(len(places), "worker")
     return f"{launcher.name}, {workers} on {format_count(len(hostnames), 'node')} ({join_names(hostnames)})"
-
-
-def _describe_method(config: TrainConfig) -> str:
-    method = config.training.method
-    if config.method.adapter:
-        return f"{method} (rank {config.lora.rank})"
-    if method == "lisa":
-        lisa = config.lisa
-        layers = format_count(lisa.num_active_layers, "active layer")
-        return f"lisa ({layers} for {format_count(lisa.interval_steps, 'step')} each)"
-    return method
 
 
 def _describe_strategy(config: TrainConfig) -> str:

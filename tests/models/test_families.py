@@ -12,7 +12,7 @@ from transformers import AutoConfig
 from transformers.models.auto import AutoModelForCausalLM
 
 from raylm.config.shared import ModelConfig
-from raylm.config.trainer import LisaConfig, LoraConfig, OptimizerConfig
+from raylm.config.trainer import LoraConfig, OptimizerConfig
 from raylm.errors import ModelError
 from raylm.models.attention.packed import SEGMENTS
 from raylm.models.load import check_chunked_attention, load_model
@@ -27,6 +27,7 @@ from raylm.trainer.step import train_step
 from raylm.trainer.strategies.base import SingleStrategy
 from tests.support.families import BATCH, CPU, EXPERTS, FAMILIES, build_config, build_random_model, compute_eager_losses
 from tests.support.probe import start_probe
+from tests.trainer.support import make_config
 
 pytestmark = pytest.mark.integration
 
@@ -87,8 +88,8 @@ def test_each_method_trains(family: str, request: pytest.FixtureRequest) -> None
                 {name.partition(".lora_")[0].rpartition(".")[2] for name, _ in module.named_trainable_parameters()}
             )
         if method == "lisa":
-            lisa = Lisa(LisaConfig(num_active_layers=1), module.model, module.named_trainable_parameters(), seed=0)
-            strategy.train_only(lisa.select_parameters(0))
+            lisa = Lisa(make_config(Path("model"), Path("unused"), "method=lisa", "lisa.num_active_layers=1"))
+            strategy.train_only(lisa.select_parameters(module, 0))
         torch.manual_seed(0)  # some families have dropout
         losses = [train_step(strategy, [BATCH], max_grad_norm=1, precision="fp32", step=n).loss for n in range(3)]
         assert losses[-1] < losses[0] * 0.99, method

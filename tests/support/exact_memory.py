@@ -2,9 +2,9 @@
 
 from raylm.config.train import TrainConfig
 from raylm.models.structure import get_decoder_blocks
+from raylm.trainer.methods.base import load_method
 from raylm.training.data.workload import MicroBatchShape
 from raylm.training.planning.estimator import load_estimator
-from raylm.training.planning.lisa import convert_frozen_matrices
 from raylm.training.planning.memory import Memory, estimate_memory
 from raylm.training.planning.trace import trace_micro_batch
 
@@ -12,7 +12,7 @@ from raylm.training.planning.trace import trace_micro_batch
 def trace_memory(config: TrainConfig, shape: MicroBatchShape, *, precision: str, accumulated: bool) -> Memory:
     """Returns a rank's memory on a GPU."""
     module = load_estimator(config, precision).module
-    convert_frozen_matrices(module, config, precision)
+    load_method(config).freeze_for_planning(module, precision)
     is_fsdp = config.strategy == "fsdp"
     scatters = is_fsdp or (config.strategy == "deepspeed" and config.deepspeed.stage > 1)
     block_weights = [weight for block in get_decoder_blocks(module.model) for weight in block.parameters()]

@@ -14,8 +14,8 @@ even a gross difference in every batch, it could be hiding a bug, and the check 
 import logging
 import math
 import time
+from collections.abc import Callable
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING
 
 import torch
 from torch import Tensor
@@ -36,9 +36,6 @@ from raylm.trainer.callbacks.base import Callback, Run
 from raylm.trainer.strategies.sequence_parallel import split_micro_batches
 from raylm.utils.device import autocast
 from raylm.utils.dtypes import DTYPES
-
-if TYPE_CHECKING:
-    from raylm.trainer.methods.lisa import Lisa
 
 logger = logging.getLogger(__name__)
 
@@ -66,11 +63,11 @@ class GradientCheck(Callback):
     checkpoint.
 
     Args:
-        lisa: Selects the blocks to compare, since gradients for all blocks wouldn't fit in memory.
+        select_weights: Selects the weights to compare, since a method may lack the memory for all gradients.
     """
 
-    def __init__(self, lisa: "Lisa | None" = None) -> None:
-        self._lisa = lisa
+    def __init__(self, select_weights: Callable[[Run], None]) -> None:
+        self._select_weights = select_weights
 
     def start(self, run: Run) -> None:
         """Warns about a small difference. Raises KernelError on all ranks after a gross one."""
@@ -82,8 +79,7 @@ class GradientCheck(Callback):
             return
         run.show(Phase.CHECKING_GRADIENTS)
         started = time.perf_counter()
-        if self._lisa:
-            run.strategy.train_only(self._lisa.select_parameters(run.step // run.config.lisa.interval_steps))
+        self._select_weights(run)
         probe = _GradientProbe(run)
         doubts = [_judge(run, probe.compare(path)) for path in _list_paths(run)]
         if not any(doubts):

@@ -68,7 +68,7 @@ def _rehearse(config: TrainConfig) -> None:
     with _refuse(config, "changes when raylm builds it", f"{_USE_STATE} Read settings from each group."):
         _compare(_SingleLoop(config).train(), expected)
         _check_settings_apply(config, expected)
-    freezes = config.training.method == "lisa"
+    freezes = config.method.rotates_blocks
     if freezes:
         with _refuse(config, "doesn't work with LISA", "Skip parameters whose grad is None, or use another method."):
             unfrozen = expected

@@ -1,6 +1,5 @@
 """Finds the smallest change of settings with which a run fits. `search_layouts` checks each candidate."""
 
-import json
 from collections.abc import Iterator
 from dataclasses import replace
 from itertools import product
@@ -11,9 +10,10 @@ from raylm.config.names import list_advised_names
 from raylm.config.train import TrainConfig
 from raylm.config.trainer import MIN_AUTO_MICRO_BATCH_TOKENS
 from raylm.errors import RaylmError
-from raylm.models.load import build_meta_model, load_model_config
+from raylm.models.load import load_model_config
 from raylm.optim.checks import check_optimizer_use
 from raylm.optim.registry import get_optimizer_spec
+from raylm.trainer.methods.base import load_method
 from raylm.training.data.workload import Workload
 from raylm.training.planning.hardware import PROCESS_BYTES, Machines
 from raylm.training.planning.search import MARGIN, LayoutEstimate, search_layouts
@@ -121,7 +121,7 @@ def _list_alternatives(config: TrainConfig, workload: Workload, machines: Machin
     if machines.can_grow and machines.total_gpus:
         for num_nodes in range(2, _MAX_NODES + 1):
             yield freed | {"cluster.num_workers": str(num_nodes * machines.total_gpus[0])}
-    methods = [*_list_leaner_lisa(config), *_list_leaner_methods(config)]
+    methods = [*load_method(config).list_leaner_settings(), *_list_leaner_methods(config)]
     yield from (freed | method | saving for method in methods for saving in savings)
     seq_len = workload.find_longest(config) // config.sequences_per_example // 2
     lengths = workload.table.lengths + (config.rollout.completion_tokens if config.rollout else 0)
@@ -143,29 +143,6 @@ def _free_layout(config: TrainConfig) -> Settings:
     return settings
 
 
-def _list_leaner_lisa(config: TrainConfig) -> Iterator[Settings]:
-    """Yields fewer active layers, and then frozen embeddings, which depart from the paper."""
-    if config.training.method != "lisa":
-        return
-    fewer_layers: list[Settings] = []
-    num_layers = config.lisa.num_active_layers
-    while num_layers > 1:
-        num_layers //= 2
-        fewer_layers.append({"lisa.num_active_layers": str(num_layers)})
-    yield from fewer_layers
-    if embeddings := [name for name in _name_embeddings(config) if name not in config.training.freeze]:
-        patterns = [*map(json.dumps, config.training.freeze), *embeddings]  # YAML would misread `*norm`
-        frozen = {"training.freeze": f"[{','.join(patterns)}]"}
-        yield from (layers | frozen for layers in ({}, *fewer_layers))
-
-
-def _name_embeddings(config: TrainConfig) -> list[str]:
-    """Returns the `training.freeze` patterns for the embedding and the output layer. Tied layers have only one."""
-    model = build_meta_model(config.model, scores=config.objective.spec.scores)
-    weights = {layer.weight for layer in (model.get_input_embeddings(), model.get_output_embeddings()) if layer}
-    return [name.split(".")[-2] for name, parameter in model.named_parameters() if parameter in weights]
-
-
 def _list_leaner_methods(config: TrainConfig) -> Iterator[Settings]:
     removed = {"lisa": "null"} if "lisa" in config.model_fields_set else {}
     if "rank" in get_optimizer_spec(config.optimizer.name).options:  # an alternative to adapters
@@ -174,7 +151,7 @@ def _list_leaner_methods(config: TrainConfig) -> Iterator[Settings]:
         removed["optimizer.learning_rate"] = "auto"
     if config.training.freeze:
         removed["training.freeze"] = "[]"
-    if config.training.method in ("full", "lisa"):
+    if not config.method.merges:
         yield {"training.method": "lora", **removed}
-    if config.training.method in ("full", "lisa", "lora"):
+    if config.method.trains_blocks and not config.method.quantized:
         yield {"training.method": "qlora", **removed}

@@ -22,8 +22,8 @@ from raylm.models.precision import convert_weights
 from raylm.models.prepare import prepare_model
 from raylm.models.structure import get_decoder_blocks
 from raylm.objectives.module import LossModule
+from raylm.trainer.methods.base import load_method
 from raylm.training.data.workload import MicroBatchShape
-from raylm.training.planning.lisa import convert_frozen_matrices, freeze_inactive_blocks
 from raylm.training.planning.memory import Memory, estimate_memory
 from raylm.training.planning.trace import TracedMemory, trace_micro_batch
 
@@ -64,7 +64,7 @@ class MemoryEstimator:
             traced: The micro-batch to trace. Traces are cached. None leaves out the activations.
             tokens: The size of the largest micro-batch, to which the trace is scaled up.
         """
-        convert_frozen_matrices(self.module, config, self.precision)
+        load_method(config).freeze_for_planning(self.module, self.precision)
         is_whole_step = bool(traced and traced.tokens == tokens and config.strategy == "single" and not accumulated)
         batch_memory = TracedMemory()
         if traced and not self.trace_error:
@@ -162,7 +162,5 @@ def build_meta_module(config: TrainConfig, precision: str) -> tuple[LossModule, 
         module = LossModule(model)
     quantize_weights(model, torch.device("meta"))
     convert_weights(module.model, precision)
-    if config.training.method == "lisa":
-        freeze_inactive_blocks(module, config.lisa.num_active_layers)
-        convert_frozen_matrices(module, config, precision)
+    load_method(config).freeze_for_planning(module, precision)
     return module, module.num_trainable

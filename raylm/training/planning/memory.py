@@ -26,7 +26,7 @@ from raylm.objectives.module import LossModule
 from raylm.objectives.roles import make_teacher_use
 from raylm.optim.build import allows_foreach
 from raylm.optim.registry import get_optimizer_spec, supports_strategy
-from raylm.training.planning.lisa import count_master_weight_bytes
+from raylm.trainer.strategies.master_weights import list_block_matrices
 from raylm.training.planning.optimizer_state import (
     estimate_sharded_optimizer_bytes,
     estimate_state_bytes,
@@ -215,7 +215,9 @@ def estimate_memory(
         host += _estimate_pinned_rounding(weights, parts) + _estimate_pinned_rounding(gradients, shapes)
     elif stage in (1, 2) and offloads_state:  # pinned buffers for sending the weights, and for accumulating gradients
         host += gradients * (1 + accumulated)
-    host += count_master_weight_bytes(module, config, precision) // shards
+    if config.offloads_master_weights(precision):  # the active blocks' too, before the next blocks are selected
+        matrices = [module.model.get_parameter(name) for names in list_block_matrices(module) for name in names]
+        host += FP32 * sum(matrix.numel() for matrix in matrices) // shards
     if config.objective.compares_online:  # the reference weights, plus a backup of the current weights
         swapped = _count_bytes(parameter for _, parameter in module.named_trainable_parameters())
         host += 2 * swapped // (shards if shards_weights else 1)

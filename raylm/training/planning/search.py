@@ -215,7 +215,8 @@ class _Search:
             return [], [training.strategy]
         if training.strategy != "auto":
             return [training.strategy], []
-        return ["auto"], ["deepspeed", "fsdp"] if training.method == "full" and self._supports_zero() else ["fsdp"]
+        trains_all = not (self._config.method.merges or self._config.method.rotates_blocks)
+        return ["auto"], ["deepspeed", "fsdp"] if trains_all and self._supports_zero() else ["fsdp"]
 
     def list_larger_sizes(self, candidate: LayoutEstimate) -> Iterator[int]:
         """Yields the micro-batch sizes to try, largest first, or none if the plan wouldn't cover their memory."""

@@ -7,6 +7,7 @@ from typing import Literal
 
 from pydantic import JsonValue
 
+from raylm.config.trainer import METHODS
 from raylm.config.ui import UiConfig
 
 RecipeName = Literal["lora", "qlora", "lisa", "full"]
@@ -21,7 +22,7 @@ RECIPES: dict[RecipeName, str] = {
 StrategyName = Literal["ddp", "fsdp", "deepspeed"]
 STRATEGIES: dict[StrategyName, str] = {"ddp": "DDP", "fsdp": "FSDP2", "deepspeed": "DeepSpeed ZeRO-3"}
 """A value of `training.strategy` -> its label in the web UI."""
-LORA_RECIPES = ("lora", "qlora")
+LORA_RECIPES = tuple(name for name in RECIPES if METHODS[name].adapter)
 MODEL_RECIPES: dict[str, RecipeName] = {
     "Qwen/Qwen3.5-4B": "lora",
     "google/gemma-4-E4B-it": "lora",

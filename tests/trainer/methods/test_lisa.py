@@ -10,14 +10,13 @@ import torch
 from transformers import AutoModelForCausalLM
 
 from raylm.config.shared import ModelConfig
-from raylm.config.trainer import LisaConfig, OptimizerConfig
+from raylm.config.trainer import OptimizerConfig
 from raylm.data.batching.batch import collate
-from raylm.errors import ConfigError
-from raylm.models.load import build_meta_model, load_model
+from raylm.models.load import load_model
 from raylm.objectives.module import LossModule
 from raylm.optim.build import build_optimizer
 from raylm.runs.checkpoints.layout import find_newest_checkpoint
-from raylm.trainer.methods.lisa import Lisa, check_lisa
+from raylm.trainer.methods.lisa import Lisa
 from raylm.trainer.step import train_step
 from raylm.trainer.strategies.build import build_strategy
 from tests.support.ranks import Ranks
@@ -41,26 +40,19 @@ def small_model(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return build_tiny_model(tmp_path_factory.mktemp("small") / "small", num_hidden_layers=3)
 
 
-def _lisa(folder: Path, **settings: Any) -> Lisa:
-    module = LossModule(load_model(ModelConfig(path=str(folder)), torch.device("cpu")))
-    return Lisa(LisaConfig(**settings), module.model, module.named_trainable_parameters(), seed=3)
+def _lisa(*settings: str) -> Lisa:
+    return Lisa(make_config(Path("model"), Path("unused"), "method=lisa", "run.seed=3", *settings))
 
 
-def test_blocks_are_drawn_alike_by_all_and_evenly(deep_model: Path) -> None:
-    one = _lisa(deep_model)
-    other = _lisa(deep_model)
-    drawn = [one.sample_layers(interval) for interval in range(2000)]
-    assert drawn == [other.sample_layers(interval) for interval in range(2000)]
+def test_blocks_are_drawn_alike_by_all_and_evenly() -> None:
+    one = _lisa()
+    other = _lisa()
+    drawn = [one.choose_layers(5, interval) for interval in range(2000)]
+    assert drawn == [other.choose_layers(5, interval) for interval in range(2000)]
     assert all(len(set(layers)) == 2 for layers in drawn)
     counts = Counter(layer for layers in drawn for layer in layers)
     assert set(counts) == set(range(5))
     assert all(abs(count - 800) < 5 * (800 * 0.6) ** 0.5 for count in counts.values())  # five standard deviations
-
-
-def test_settings_that_do_not_fit_the_model_are_refused(deep_model: Path) -> None:
-    model = build_meta_model(ModelConfig(path=str(deep_model)))
-    with pytest.raises(ConfigError, match="6 is more than the model's 5 layers"):
-        check_lisa(LisaConfig(num_active_layers=6), model)
 
 
 def _walk(
@@ -77,13 +69,11 @@ def _walk(
     config = make_config(Path(folder), Path("unused"), *settings, "training.global_batch_size=4")
     optimizer = OptimizerConfig(learning_rate=1e-2, weight_decay=0.1)
     strategy = build_strategy(config, module, lambda named: build_optimizer(named, optimizer), device, precision="fp32")
-    lisa = Lisa(
-        LisaConfig(num_active_layers=1, interval_steps=2), module.model, module.named_trainable_parameters(), seed=3
-    )
+    lisa = _lisa("lisa.num_active_layers=1")
     found = []
     before = whole_state(strategy)
     for interval in range(6):
-        strategy.train_only(lisa.select_parameters(interval))
+        strategy.train_only(lisa.select_parameters(module, interval))
         for step in range(2):
             batches = []
             for number in range(2):  # accumulation
@@ -99,7 +89,7 @@ def _walk(
             if name.startswith("optimizer/") and value.ndim:
                 owner = name.removeprefix("optimizer/").rpartition("/")[0]
                 sizes[owner] = sizes.get(owner, 0) + value.numel()
-        found.append((set(lisa.select_parameters(interval)), changed, sizes))
+        found.append((set(lisa.select_parameters(module, interval)), changed, sizes))
         before = after
     return found
 

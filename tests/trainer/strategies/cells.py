@@ -106,11 +106,10 @@ def _losses(rank: int, world_size: int, config: TrainConfig, steps: int) -> list
         for step in range(steps)
     ]
     run = Run(WorkerJob(config, RunDir(Path("unused")), steps, (), None), strategy_of(config))
-    module = run.strategy.module
     callbacks: list[Callback] = [Recorder()]
     if OPTIMIZERS[config.optimizer.name].estimates_curvature:
         callbacks.insert(0, HessianEstimate())
     if config.training.method == "lisa":
-        callbacks.insert(0, Lisa(config.lisa, module.model, module.named_trainable_parameters(), seed=0))
+        callbacks.insert(0, Lisa(config))
     train_loop(run, batches, callbacks)
     return Recorder.losses

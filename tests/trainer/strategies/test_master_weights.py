@@ -15,7 +15,6 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from transformers import AutoModelForCausalLM
 
 from raylm.config.train import TrainConfig
-from raylm.objectives.module import LossModule
 from raylm.optim.build import build_optimizer
 from raylm.runs.checkpoints.layout import format_checkpoint_name
 from raylm.trainer.callbacks.online_reference import _overwrite_weights
@@ -93,14 +92,10 @@ def _train(
     return FinishedRun(folder, _run_on_ranks(pool, config, _train_rank, offloads, *start)[0])
 
 
-def _make_lisa(config: TrainConfig, module: LossModule) -> Lisa:
-    return Lisa(config.lisa, module.model, module.named_trainable_parameters(), seed=config.run.seed)
-
-
 def test_these_runs_select_a_block_again_and_never_select_another(models: dict[str, Path]) -> None:
     config = make_config(models["bf16"], Path("unused"), *LISA)
-    lisa = _make_lisa(config, load_module(config, CPU, "bf16"))
-    first, second, third = map(lisa.sample_layers, range(3))
+    num_layers = load_module(config, CPU, "bf16").model.config.num_hidden_layers
+    first, second, third = (Lisa(config).choose_layers(num_layers, interval) for interval in range(3))
     assert first == third != second
 
 
@@ -227,9 +222,8 @@ def _measure_offloading(rank: int, world_size: int, config: TrainConfig) -> list
         return sum(matrix.dtype == torch.float32 for matrix in matrices), host_bytes
 
     measured = [measure()]
-    lisa = _make_lisa(config, strategy.module)
     for interval in range(3):
-        strategy.train_only(lisa.select_parameters(interval))
+        strategy.train_only(Lisa(config).select_parameters(strategy.module, interval))
         measured.append(measure())
     return measured
 
@@ -263,9 +257,8 @@ def test_the_reference_model_can_be_swapped_in_and_out(models: dict[str, Path]) 
 
     reference = [weights.clone() for weights in strategy.get_local_weights()]
     initial_loss = compute_loss()
-    lisa = _make_lisa(config, strategy.module)
     for interval in range(2):
-        strategy.train_only(lisa.select_parameters(interval))
+        strategy.train_only(Lisa(config).select_parameters(strategy.module, interval))
         train_step(strategy, [batch], max_grad_norm=1.0, precision="bf16", step=interval + 1)
     assert compute_loss() != initial_loss
     state = whole_state(strategy)
