@@ -123,18 +123,22 @@ def _describe_remedy(run: Run) -> str:
     )
 
 
-def _call(method: Callable[..., None], *arguments: Run | StepResult) -> None:
-    """Calls a callback's method. If a user's callback raises an error, adds the method's name to it."""
+def _call(method: Callable[..., None], run: Run, *arguments: StepResult) -> None:
+    """Calls a callback's method. If a user's callback hangs or raises an error, the message names the method."""
+    if method.__module__.startswith("raylm."):
+        method(run, *arguments)
+        return
+    run.heartbeat(f"is in the callback {method.__qualname__}")
     try:
-        method(*arguments)
+        method(run, *arguments)
     except Exception as error:
-        if not method.__module__.startswith("raylm."):
-            error.add_note(f"{USER_CODE_NOTE} callback {method.__qualname__}.")
+        error.add_note(f"{USER_CODE_NOTE} callback {method.__qualname__}.")
         raise
 
 
 def _agree_to_save(run: Run) -> bool:
     """Combines the requests of all ranks to save or stop. Returns whether to write a checkpoint."""
+    run.heartbeat(f"has finished step {run.step}")
     requests = [run.save_requested, run.needs_backup, bool(run.requested_stop)]
     save, backup, stop = run.strategy.sum_numbers(requests).tolist()
     run.save_requested = bool(save)

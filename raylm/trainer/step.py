@@ -76,6 +76,7 @@ def train_step(
         sum(batch.loss_tokens for batch in labeled),
         sum(map(objective.count, micro_batches)),
     ]
+    heartbeat(f"is starting step {step}")  # so that a rank without its data is behind those that wait for it
     totals = strategy.sum_numbers(counts)
     # In online RL, a step has no units if all rollouts of each prompt have the same reward. Its gradient is 0.
     units = totals[-1].clamp(min=1)

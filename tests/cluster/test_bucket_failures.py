@@ -78,4 +78,5 @@ def test_each_failure_ends_with_the_same_weights_and_metrics(hosts: Callable[...
     assert starts == {"driver": [0, 2], "whole": [0], "worker": [0, 2], "supervisor": [0], "hang": [0, 2]}
     (restart,) = [line for line in outputs["hang"].splitlines() if "are restarting" in line]
     assert "rank 1 (process" in restart
+    assert "Faults.before_step" in restart
     assert "rank 0 (" not in restart
