@@ -70,7 +70,7 @@ def is_working_copy(folder: Path) -> bool:
 def is_alive(folder: Path) -> bool:
     """Returns whether a working copy's run has recently uploaded a sign of life. Object storage has no locks."""
     file = RunDir(folder).alive
-    return file.is_file() and time.time() - float(file.read_text()) < _MISSED_UPLOADS * _INTERVAL_S
+    return file.is_file() and time.time() - float(file.read_text() or 0) < _MISSED_UPLOADS * _INTERVAL_S
 
 
 def restore_history(run: RunDir, names: Collection[str] = HISTORY_NAMES) -> None:

@@ -8,6 +8,7 @@ import socket
 import threading
 import traceback
 from collections.abc import Collection, Sequence
+from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
@@ -21,7 +22,7 @@ from raylm.runs.control import REQUESTED
 from raylm.runs.events import EVENTS_FILE, Message, Phase, PhaseStart, Send, append_event
 from raylm.runs.metrics import METRICS_FILE
 from raylm.runs.run_dir import RunDir
-from raylm.runs.storage import open_existing_run
+from raylm.runs.storage import open_existing_run, upload_history
 from raylm.runs.worker_log import log_to_events
 from raylm.storage.remote_path import AnyPath, retry
 from raylm.trainer.channel import Channel, open_channel
@@ -35,6 +36,7 @@ from raylm.utils.cores import read_requested_threads
 if TYPE_CHECKING:
     from raylm.exporting.checkpoint import ExportResult
 
+_CARD_FILES = (METRICS_FILE, EVENTS_FILE)
 _LOCAL_EXPORT = threading.Lock()
 """transformers patches global state while it loads a model, and runs in several threads can end together."""
 
@@ -51,6 +53,7 @@ def export_trained_model(job: WorkerJob, result: WorkerResult) -> "ExportResult 
 
     append_event(job.run_dir.path, PhaseStart(Phase.EXPORTING))
     with record_failure(job.run_dir):
+        retry(upload_history, job.run_dir)  # another node reads the model card's metrics from there
         checkpoint = retry(select_checkpoint, job.config, job.run_dir) or job.start_from
         assert checkpoint is not None, "a run ends with a checkpoint"
         return run_export(job.config, job.run_dir, checkpoint, node_id=result.node_id)
@@ -137,10 +140,8 @@ def _export_in_task(
 
     torch.set_num_threads(threads or count_cpus())  # Ray's default is one thread
     try:
-        with (
-            open_existing_run(run.uri or run.path, [METRICS_FILE, EVENTS_FILE]) as local,
-            open_channel(supervisor) as channel,
-        ):
+        with ExitStack() as stack, open_channel(supervisor) as channel:
+            local = retry(lambda: stack.enter_context(open_existing_run(run.uri or run.path, _CARD_FILES)))
             here = replace(run, path=local.path) if run.uri else run
             return _export_here(config, here, checkpoint, channel.send, is_driver=False)
     except Exception as error:
