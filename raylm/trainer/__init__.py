@@ -6,5 +6,5 @@ Start with `train_worker` in main.py. It takes a `WorkerJob` (job.py), and from 
 2. loop.py, which calls the callbacks (callbacks/) around each step.
 3. step.py, which computes the gradients and lets a strategy (strategies/) update the weights.
 
-Besides checkpoints and other large files, everything that leaves a rank goes through its channel.py.
+Besides checkpoints and other large files, everything that leaves a rank goes to the supervisor (supervisor.py).
 """

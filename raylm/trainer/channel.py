@@ -26,7 +26,7 @@ _OTHER_RANK_INTERVAL_S = 5.0
 class Channel:
     """Sends events in order, and keeps the supervisor's latest answer. Any thread may use it.
 
-    A pickled copy is a new connection, so `send` can be passed to actors.
+    A pickled copy is a new connection, so `send` can be passed to actors. It's idle until it's used.
     """
 
     def __init__(self, supervisor: Supervisor, rank: int = 0) -> None:
@@ -45,8 +45,8 @@ class Channel:
         self._lock = threading.Lock()
         self._is_due = threading.Event()
         self._is_closed = False
-        if supervisor.is_remote:
-            threading.Thread(target=self._keep_flushing, name="raylm-channel", daemon=True).start()
+        self._sender: threading.Thread | None = None
+        self._write_error: OSError | None = None
 
     def __reduce__(self) -> tuple[type["Channel"], tuple[Supervisor]]:
         return Channel, (self.supervisor,)
@@ -69,9 +69,19 @@ class Channel:
         self.poll()
 
     def poll(self) -> Request:
-        """Returns what the supervisor wants, without waiting for another process."""
-        if not (self.supervisor.is_remote or self._lock.locked()):  # a signal handler may log in the middle of a flush
-            self.flush()
+        """Returns what the supervisor wants, without waiting for another process.
+
+        Raises:
+            OSError: The supervisor can't write the events, which are kept for later.
+        """
+        if not self.supervisor.is_remote:
+            if not self._lock.locked():  # a signal handler may log in the middle of a flush
+                self.flush()
+        elif self._sender is None:
+            self._sender = threading.Thread(target=self._keep_flushing, name="raylm-channel", daemon=True)
+            self._sender.start()
+        elif error := self._write_error:
+            raise error
         return self._request
 
     def flush(self) -> None:
@@ -97,12 +107,16 @@ class Channel:
         self._unanswered = batch
         self._request = self.supervisor.receive(batch)
         self._unanswered = None
+        self._write_error = None
         self._answered_s = time.monotonic()
 
     def _keep_flushing(self) -> None:
         while not self._is_closed:
-            with suppress(Exception):  # if it lasts, the next checkpoint raises it
-                self.flush()
+            with suppress(Exception):  # the watchdog notices a supervisor that stays unreachable
+                try:
+                    self.flush()
+                except OSError as error:
+                    self._write_error = error
             self._is_due.wait(_OTHER_RANK_INTERVAL_S if self.rank else _FIRST_RANK_INTERVAL_S)
             self._is_due.clear()
 

@@ -34,13 +34,6 @@ class HostFound:
 
 
 @dataclass(frozen=True, slots=True)
-class WorkersPlaced:
-    """The workers' placement group, if raylm has to remove it after a lost trial."""
-
-    placement_group_id: str
-
-
-@dataclass(frozen=True, slots=True)
 class FirstStepDone:
     """From here on, a crash restarts the workers instead of ending the run."""
 
@@ -63,7 +56,7 @@ class RankStatus:
     pid: int
 
 
-RankEvent = Event | StepMetrics | RowLosses | HostFound | WorkersPlaced | FirstStepDone | CheckpointSaved | RankStatus
+RankEvent = Event | StepMetrics | RowLosses | HostFound | FirstStepDone | CheckpointSaved | RankStatus
 
 
 @dataclass(frozen=True, slots=True)

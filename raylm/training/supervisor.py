@@ -7,6 +7,7 @@ last batch, and since every line has the sender's timestamp, a line that's alrea
 
 import functools
 import json
+import os
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
@@ -35,7 +36,6 @@ from raylm.trainer.supervisor import (
     RowLosses,
     ScoreReport,
     StepMetrics,
-    WorkersPlaced,
 )
 
 if TYPE_CHECKING:
@@ -121,14 +121,11 @@ class RunSupervisor:
                     append_line(file, line)
             case RowLosses(records):
                 if records not in read_written(run.rows / group):
-                    with (run.rows / group / self._row_file).open("ab") as stream:
-                        stream.write(records)
+                    _append_whole(run.rows / group / self._row_file, records)
             case RankStatus(rank):
                 self._statuses[rank] = (event, time.monotonic())
             case HostFound(host):
                 write_host(run.path, host)
-            case WorkersPlaced(placement_group_id):
-                write_atomically(run.placement_group, placement_group_id)
             case FirstStepDone():
                 run.stepped.touch()
             case CheckpointSaved(step):
@@ -191,6 +188,18 @@ def describe_stuck_ranks(statuses: Mapping[int, tuple[RankStatus, float]], world
     if others:
         description += f". Each remaining rank {' or '.join(others)}"
     return description
+
+
+def _append_whole(file: Path, records: bytes) -> None:
+    """Appends all the records or none, since a partial one would shift those that follow it."""
+    file.touch()
+    size = file.stat().st_size
+    try:
+        with file.open("ab") as stream:
+            stream.write(records)
+    except OSError:
+        os.truncate(file, size)
+        raise
 
 
 def _read_newest(path: Path) -> bytes:

@@ -186,7 +186,7 @@ class TrialConfigs:
             "run.storage_path": None,
             "run.overwrite": False,
             "export.enabled": False,
-            "checkpoint.asynchronous": False,  # a trial waits at each checkpoint anyway
+            "checkpoint.asynchronous": False,  # a reported checkpoint must be complete
             "checkpoint.keep_last": 1,
             "checkpoint.keep_best": True,
             "checkpoint.metric": self.metric,

@@ -16,10 +16,19 @@ import os, pathlib, signal, time
 import psutil, ray, raylm
 from raylm.runs.checkpoints.layout import find_newest_checkpoint
 
-def kill(word):
+def find(word):
     for process in psutil.process_iter(["cmdline"]):
         if word in " ".join(process.info["cmdline"] or ()) and process.pid != os.getpid():
-            process.kill()
+            yield process
+
+def kill(word):
+    for process in find(word):
+        process.kill()
+
+def freeze(word):
+    for process in find(word):
+        process.suspend()
+        os.system(f"setsid sh -c 'sleep 75; kill -CONT {process.pid}' &")
 
 def call_on_head(function):
     remote = ray.remote(num_cpus=0, resources={"node:__internal_head__": 0.001})(function)
@@ -39,6 +48,8 @@ class Faults(raylm.Callback):
             os.kill(os.getpid(), signal.SIGKILL)
         elif case == "supervisor":
             call_on_head(lambda: kill("ray::RunSupervisor"))
+        elif case == "frozen":
+            call_on_head(lambda: freeze("ray::RunSupervisor"))
         elif case == "driver":
             call_on_head(lambda: kill("output=driver"))
             time.sleep(600)
@@ -67,15 +78,16 @@ def test_each_failure_ends_with_the_same_weights_and_metrics(hosts: Callable[...
     code, listing = two.run("h2", "raylm", "runs", "s3://runs", "--json", **variables)
     assert (code, '"state": "training"' in listing or '"state": "saving"' in listing) == (0, True), listing
     outputs = {}
-    for case in ("driver", "whole", "worker", "supervisor", "hang"):
+    for case in ("driver", "whole", "worker", "supervisor", "hang", "frozen"):
         code, outputs[case] = call(*train_command(case, *SETTINGS))
         assert code == 0, outputs[case]
     shutil.rmtree(stored, ignore_errors=True)
     call("python", "-c", BUCKET + DOWNLOAD)
-    for case in ("driver", "worker", "supervisor", "hang"):
+    for case in outputs:
         assert summarize(stored / case) == summarize(stored / "whole"), case
     starts = {case: [line["step"] for line in read_events(stored / case) if "workers" in line] for case in outputs}
-    assert starts == {"driver": [0, 2], "whole": [0], "worker": [0, 2], "supervisor": [0], "hang": [0, 2]}
+    assert starts == {case: [0] if case in ("whole", "supervisor") else [0, 2] for case in outputs}
+    assert "host memory" not in outputs["frozen"]
     (restart,) = [line for line in outputs["hang"].splitlines() if "are restarting" in line]
     assert "rank 1 (process" in restart
     assert "Faults.before_step" in restart

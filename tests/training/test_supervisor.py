@@ -1,9 +1,11 @@
 """The supervisor writes each event once, whatever happens to it or to the workers."""
 
 import json
+import resource
 import signal
 import sys
 from collections.abc import Sequence
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
@@ -63,6 +65,21 @@ def test_a_line_that_was_cut_off_is_written_again(run: RunDir) -> None:
     (run.path / METRICS_FILE).write_text('{"step": 1, "ti')
     RunSupervisor(run).receive(Batch("rank 0", 0, group, make_step(1)))
     assert_history_has(run, [1])
+
+
+def test_rows_that_a_full_disk_cut_off_are_written_again(run: RunDir) -> None:
+    supervisor = RunSupervisor(run)
+    group = supervisor.begin_group(0, 0)
+    rows = np.zeros(100, TRAINED)
+    rows["step"] = np.arange(100)
+    batch = Batch("rank 0", 0, group, [RowLosses(rows.tobytes())])
+    limits = resource.getrlimit(resource.RLIMIT_FSIZE)
+    with ExitStack() as restore, pytest.raises(OSError, match="too large"):  # noqa: PT012
+        restore.callback(resource.setrlimit, resource.RLIMIT_FSIZE, limits)
+        resource.setrlimit(resource.RLIMIT_FSIZE, (50 * TRAINED.itemsize + 3, limits[1]))
+        supervisor.receive(batch)
+    supervisor.receive(batch)
+    assert [file.read_bytes() for file in run.rows.glob("*/*")] == [rows.tobytes()]
 
 
 @pytest.mark.parametrize("restarts", [False, True])

@@ -1,7 +1,7 @@
 """Checks before a run that the model and this machine support the training method.
 
 The checks build the model on the meta device, so they read no weights. models.py calls `check_method`, and
-run.py calls the other functions.
+preflight.py calls the other functions.
 """
 
 import sysconfig
@@ -25,7 +25,9 @@ def check_method(config: TrainConfig, model_config: "PretrainedConfig") -> None:
     if quantization_config := getattr(model_config, "quantization_config", None):
         problem = f"is quantized ({get_quantization_method(quantization_config)}) in a format that can't be trained."
         raise ModelError(config.model.path, problem, "Use the original model.")
-    load_method(config).check_model(model_config)
+    method = load_method(config)
+    method.check(config)
+    method.check_model(model_config)
     scores = config.objective.spec.scores
     has_patterns = config.training.freeze or config.optimizer.learning_rates
     if not (scores or has_patterns):

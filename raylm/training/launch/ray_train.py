@@ -29,7 +29,7 @@ from raylm.runs.worker_log import log_to_events
 from raylm.storage.remote_path import AnyPath, retry
 from raylm.trainer.channel import Channel, open_channel
 from raylm.trainer.job import Launcher, Resources, WorkerJob, WorkerResult
-from raylm.trainer.supervisor import Request, WorkersPlaced
+from raylm.trainer.supervisor import Request
 from raylm.training.launch.failures import (
     describe_lost_workers,
     explain_error,
@@ -85,7 +85,7 @@ def train_func(train_loop_config: dict[str, Any]) -> WorkerResult:
         log_to_events(channel.send, rank=rank, is_driver=False),
     ):
         if rank == 0 and uses_local_ray() and (group := ray.util.get_current_placement_group()):
-            channel.send(WorkersPlaced(group.id.hex()))  # for `free_placement_group`
+            job.run_dir.placement_group.write_text(group.id.hex())  # for `free_placement_group`
         _prepare_folder(job.run_dir)
         import_model_code(job.config, owns_process=True)
         from raylm.trainer.first_collective import run_first_collective
@@ -199,9 +199,11 @@ def _stop_on_non_retryable_errors(job: WorkerJob, channel: Channel) -> "UserCall
             error = find_non_retryable_error(errors) or find_first_step_crash(worker_exceptions, job.run_dir)
             if error is not None:
                 raise error
-            warning = f"The workers were lost and are restarting: {describe_lost_workers(errors, job.run_dir)}"
+            cause = describe_lost_workers(errors, job.run_dir)
+            if channel.silent_s > job.config.cluster.stuck_timeout_s / 2:
+                cause = f"the driver's node didn't answer them for {channel.silent_s:.0f} s. It may be overloaded"
             channel.send(PhaseStart(Phase.RESTARTING_WORKERS))
-            channel.send(Message(warning=warning))
+            channel.send(Message(warning=f"The workers were lost and are restarting: {cause}"))
 
     return StopOnNonRetryableErrors()
 
@@ -225,6 +227,7 @@ class _StartTimeout:
 
     def update(self, is_waiting: bool) -> None:
         """Raises ClusterError if the run has waited for too long, or was asked to stop while it waits."""
+        request = self._channel.poll()  # also keeps `silent_s` up to date
         if not is_waiting:
             self.waiting_since = None
             self._is_reported = False
@@ -237,7 +240,7 @@ class _StartTimeout:
                 f"the cluster had no free resources for {self._needed} within {self._timeout_s:.0f} s.",
                 "See `ray status`. Use fewer or smaller workers, or a larger start_timeout_s.",
             )
-        if waited_s > _SHORT_WAIT_S and self._channel.poll() is Request.STOP:
+        if waited_s > _SHORT_WAIT_S and request is Request.STOP:
             problem = f"the run was asked to stop while waiting for {self._needed}."
             raise ClusterError("cluster.num_workers", problem, "Continue with resume=auto.")
         if waited_s > _SHORT_WAIT_S and not self._is_reported:
