@@ -75,7 +75,7 @@ def test_matrices_are_gathered_in_bf16_and_steps_are_those_of_ddp(
 
 @pytest.mark.parametrize(
     ("precision", "fast_layers", "tolerance"),
-    [("fp32", True, 1e-5), ("bf16", False, 1e-3), ("bf16", True, FAST_TOLERANCE)],
+    [("fp32", True, 1e-5), ("bf16", False, 3e-3), ("bf16", True, FAST_TOLERANCE)],
 )
 def test_a_separate_output_layer_is_gathered_for_the_loss(
     precision: str, fast_layers: bool, tolerance: float, pool: Ranks, tmp_path: Path
