@@ -93,7 +93,7 @@ def test_another_machine_continues_with_the_history_and_the_best_checkpoint(trai
 
     def crash() -> None:
         at_checkpoint.update(read_files(store))
-        assert summarize_run(store, store).state == "training"
+        assert summarize_run(store, store).state == "saving"  # the phase at the last upload
         with pytest.MonkeyPatch.context() as later:
             later.setattr(time, "time", lambda: time.time_ns() / 1e9 + 200)
             assert summarize_run(store, store).state.startswith("unfinished")
