@@ -26,8 +26,9 @@ from raylm.reports.pages.render import render, write_report
 from raylm.reports.run_evaluation import RunEvaluation, ShownAnswers, ShownVerdict
 from raylm.reports.run_report import update_run_report
 from raylm.runs.events import read_start_time
+from raylm.runs.run_dir import HELD_OUT_FILE
 from raylm.storage.files import write_atomically
-from raylm.storage.remote_path import parse_path
+from raylm.storage.remote_path import parse_path, to_location
 
 logger = logging.getLogger(__name__)
 
@@ -92,23 +93,26 @@ def add_evaluation_to_run(
     results: Sequence[TaskResult],
     answers: Mapping[str, Sequence[Mapping[str, str]]],
     report: Path,
+    files: Sequence[str] = (),
 ) -> None:
     """Saves the verdicts and each task's first answers in the run, if they compare it with its base model.
 
-    A bucket or another user's folder only gets the verdicts on the run's own validation set, and never the rows: a
-    stranger's run could name any of the user's files. A read-only or damaged run only warns.
+    A bucket or another user's folder only gets the verdicts on the run's own validation set. A stranger's run could
+    name any of the user's files, so rows only go to a bucket if the evaluated `files` are its held-out rows. A
+    read-only or damaged run only warns.
     """
     if not (model.run and model.step and _is_before_and_after(explicit, model)):
         return
     run = parse_path(model.run)
     has_users_rows = bool(explicit.data or explicit.tasks or explicit.suite)
     first_answers = [_split_cells(cells) for rows in answers.values() for cells in rows[:_MAX_RUN_ANSWERS]]
+    has_the_rows = not isinstance(run, Path) and list(files) == [to_location(run / HELD_OUT_FILE)]
     try:
         is_own_folder = isinstance(run, Path) and run.stat().st_uid == os.geteuid()
         evaluation = RunEvaluation(
             step=model.step,
             verdicts=_list_verdicts(results),
-            answers=first_answers if is_own_folder else [],
+            answers=first_answers if is_own_folder or has_the_rows else [],
             report=os.path.relpath(report.resolve().parent, run.resolve()) if isinstance(run, Path) else "",
         )
         is_overwritten = read_start_time(run) != model.ancestors[0].started

@@ -166,7 +166,8 @@ def run_evaluation(explicit: EvaluateConfig) -> EvaluationResult:
     comparison = compare_folders(folders, config.metrics, tasks, uses_near_duplicates=config.find_near_duplicates)
     if new_model := plans[-1].model:
         shown = [*comparison.results, *comparison.near_duplicates.labeled_results]
-        add_evaluation_to_run(explicit, new_model, shown, comparison.completions, Path(comparison.report))
+        files = [source.path for source in config.data]
+        add_evaluation_to_run(explicit, new_model, shown, comparison.completions, Path(comparison.report), files)
     return comparison
 
 
