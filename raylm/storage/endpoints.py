@@ -15,7 +15,7 @@ from raylm.storage.urls import hide_secrets
 
 TRUSTED_VARIABLE = "RAYLM_TRUSTED_URLS"
 """Environment variable with URLs, separated by spaces, whose endpoints any file may name."""
-_ALWAYS_SAFE = ("", HUB_SCHEME, *WEB_SCHEMES)
+_ALWAYS_SAFE = ("", "file", HUB_SCHEME, *WEB_SCHEMES)
 """The Hub's host comes from HF_ENDPOINT, and requests for web files carry no credentials."""
 _BUCKET = re.compile(r"(anonymous@)?[a-z0-9][a-z0-9._-]*")
 _SAME_PROVIDER = re.compile(r"|region=(auto|[a-z]+(-[a-z]+)+-[0-9])|retry_limit_seconds=[0-9]+|scheme=https")

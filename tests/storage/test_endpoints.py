@@ -31,6 +31,7 @@ def test_no_hostile_url_is_named() -> None:
     [
         *("org/model", "/models/base", "hf://org/rows", f"https://{STRANGER}/rows.jsonl"),
         *("s3://other.bucket/base", "s3://other/base?region=auto", "gs://other/base", "gcs://anonymous@other/a"),
+        "file:///data/cat.png",
     ],
 )
 def test_the_default_endpoints_need_no_naming(location: str) -> None:
