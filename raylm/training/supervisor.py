@@ -82,7 +82,6 @@ class RunSupervisor:
             kept = [line for line in read_metrics(run.path) if step and line["step"] <= step]
             write_atomically(run.path / METRICS_FILE, "".join(json.dumps(line) + "\n" for line in kept))
             run.stuck.unlink(missing_ok=True)  # or an old hang would be blamed for this group's failure
-            self._statuses.clear()
             return self._group
 
     def read_metrics(self) -> list[JsonLine]:
@@ -173,7 +172,8 @@ def describe_stuck_ranks(statuses: Mapping[int, tuple[RankStatus, float]], world
         statuses: Each rank's latest status, and when it arrived, in seconds.
     """
     newest_s = max((arrived_s for _, arrived_s in statuses.values()), default=0.0)
-    ages_s = {status: newest_s - arrived_s for _, (status, arrived_s) in sorted(statuses.items())}
+    current = [statuses[rank] for rank in range(world_size) if rank in statuses]  # an earlier group may have had more
+    ages_s = {status: newest_s - arrived_s for status, arrived_s in current}
     silent = [status for status, age_s in ages_s.items() if age_s > max(10.0, timeout_s / 2)]
     minimum = min((status.progress for status in ages_s), default=0)
     behind = silent or [status for status in ages_s if status.progress == minimum]

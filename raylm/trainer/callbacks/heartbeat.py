@@ -39,6 +39,7 @@ class Heartbeat(Callback):
         """Starts the watchdog thread."""
         self._last_heartbeat_s = time.monotonic()
         run.heartbeat = self._record_heartbeat
+        self._send_status()  # so that even a rank that freezes at once can be named
         self._thread = threading.Thread(target=self._watch, args=(run,), name="raylm-heartbeat", daemon=True)
         self._thread.start()
 
@@ -56,13 +57,16 @@ class Heartbeat(Callback):
         self._activity = activity
         self._last_heartbeat_s = time.monotonic()
 
+    def _send_status(self) -> None:
+        channel = self._channel
+        channel.send(RankStatus(channel.rank, self._progress, self._activity, socket.gethostname(), os.getpid()))
+
     def _watch(self, run: Run) -> None:
         timeout_s = run.config.cluster.stuck_timeout_s
         while not self._stop.wait(min(5.0, timeout_s / 5)):
-            status = RankStatus(run.strategy.rank, self._progress, self._activity, socket.gethostname(), os.getpid())
             request = Request.CONTINUE
             with suppress(OSError):  # a full disk is reported by the step that writes to it
-                self._channel.send(status)
+                self._send_status()
                 request = self._channel.poll()
             if request is Request.EXIT:
                 logger.error("newer workers have taken over this run; exiting")
