@@ -39,7 +39,7 @@ def add_run_defaults(config: EvaluateConfig, plan: EnginePlan) -> EvaluateConfig
         with open_existing_run(plan.model.run, [CONFIG_FILE]) as run_dir:
             run = run_dir.read_config()
             if not config.data:
-                check_locations(run_dir.store, run.model, run.data.eval)
+                check_locations(run_dir.store, run.model, run.data.eval, named=config)
     if run and run.objective.is_online:
         config = _add_online_settings(config, run)
     if not config.data:
