@@ -81,4 +81,4 @@ def test_a_job_that_still_says_auto_does_not_start(tiny_model_dir: Path, tmp_pat
     config = make_config(tiny_model_dir, tmp_path, "training.micro_batch_tokens=auto")
     data = GivenData(ROWS.to_table(), make_plan(config, ROWS))
     with pytest.raises(AssertionError, match="auto"):
-        train_worker(make_job(config), data, CPU, rank=0, world_size=1)
+        train_worker(make_job(config), data, CPU, connect(RunDir(tmp_path)), world_size=1)
