@@ -36,7 +36,7 @@ def suggest_extra(extra: str) -> str:
 TORCHVISION = "If torchvision is installed, it must match your PyTorch build: see docs/vision.md."
 """Advice for when Transformers can't import a model's classes."""
 ON_EVERY_NODE = "On a cluster, set them on every node before `ray start`"
-"""Follows advice about environment variables, since workers don't see those of the user's shell."""
+"""Follows advice about environment variables, since workers don't inherit the user's shell."""
 
 
 def first_line(error: BaseException) -> str:

@@ -93,7 +93,7 @@ class Channel:
             self._deliver(Batch(self._name, next(self._numbers), self.group, events))
 
     def read_metrics(self) -> list[JsonLine]:
-        """Waits for the run's metrics, including those of earlier attempts."""
+        """Waits for the metrics from all the run's attempts."""
         self.flush()
         return self.supervisor.read_metrics()
 

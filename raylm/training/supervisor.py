@@ -203,6 +203,6 @@ def _append_whole(file: Path, records: bytes) -> None:
 
 
 def _read_newest(path: Path) -> bytes:
-    """Returns a file's content, or that of a folder's last two files, since a checkpoint may have begun a new one."""
+    """Reads a file, or a folder's last two files, since a checkpoint may have begun a new one."""
     files = sorted(path.iterdir())[-2:] if path.is_dir() else [path]
     return b"".join(file.read_bytes() for file in files if file.is_file())

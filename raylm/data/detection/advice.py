@@ -93,7 +93,7 @@ def _find_unplaced_row(files: Sequence[SourceFile], parse: Parse) -> tuple[Sourc
                 parse(raw, file)
             except LayoutProblem as problem:
                 first = first or (file, raw, str(problem))
-            except Exception:
+            except Exception:  # not about the columns; it's reported with the row when the file is read
                 continue
             else:
                 return None

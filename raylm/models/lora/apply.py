@@ -177,7 +177,7 @@ def list_embedding_layers(model: "PreTrainedModel") -> list[str]:
 
 
 def list_unsaved_layers(model: "PreTrainedModel", modules_to_save: Sequence[str]) -> list[str]:
-    """Returns those of `list_embedding_layers` that aren't trained in full."""
+    """Returns the layers from `list_embedding_layers` that aren't trained in full."""
     if saves_tied_layers(model, modules_to_save):
         return []
     return [name for name in list_embedding_layers(model) if not matches_target(name, modules_to_save)]
