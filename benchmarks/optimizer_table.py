@@ -2,9 +2,9 @@
 
     python benchmarks/optimizer_table.py --data alpaca_en_demo.json --chart docs/images/optimizers.svg
 
-Each optimizer starts with two rates, and gets more, a factor of three apart, until its best validation loss isn't at
-the edge. Test rows that had no part in that choice then score it. This takes about 90 minutes on two cores, and resumes
-if it's interrupted. It prints the table and the statistics for docs/optimizers.md.
+One sweep walks from each optimizer's default rate to its best by validation loss. Test rows that had no part in that
+choice then score it. This takes about 90 minutes on two cores, and resumes if it's interrupted. It prints the table and
+the statistics for docs/optimizers.md.
 """
 
 import argparse
@@ -50,20 +50,7 @@ LMFLOW_LOSSES = {
     "sgd": 3.3734,
 }
 """Training losses from the README of OptimalScale/LMFlow."""
-FIRST_RATES = {
-    **dict.fromkeys(("adam", "adamp", "adamw", "adan", "adabelief"), 6.7e-5),
-    **dict.fromkeys(("adafactor", "radam", "yogi", "novograd"), 1e-3),
-    **dict.fromkeys(("lars", "sgd", "sgdp"), 0.01),
-    **dict.fromkeys(("adamax", "adagrad"), 1e-4),
-    **dict.fromkeys(("adabound", "lamb"), 2e-4),
-    **dict.fromkeys(("lion", "schedulefree_adamw"), 5e-5),
-    **dict.fromkeys(("nadam", "sophia"), 3e-5),
-    "rmsprop": 1e-5,
-    "adadelta": 1.0,
-    "schedulefree_sgd": 0.05,
-}
 LMFLOW_RATE = 1e-5
-RATE_FACTOR = 3
 MAX_ROW_CHARS = 200
 NUM_ROWS = {"test": 100, "validation": 30, "train": 80}
 BATCH_SIZE = 5
@@ -87,8 +74,8 @@ def write_rows(alpaca: Path, folder: Path) -> None:
         (folder / f"{name}.jsonl").write_text("".join(f"{json.dumps(shuffled.pop(0))}\n" for _ in range(count)))
 
 
-def run_sweep(folder: Path, rates: dict[str, list[float]], more: dict[str, Any]) -> None:
-    """Trains each optimizer at its rates, in a new sweep. `more` has further dimensions."""
+def run_sweep(folder: Path, name: str, space: dict[str, Any]) -> None:
+    """Runs a sweep, or resumes it."""
     base = {
         "model": "openai-community/gpt2",
         "data": {"train": f"{folder}/train.jsonl", "eval": [f"{folder}/validation.jsonl", f"{folder}/test.jsonl"]},
@@ -96,16 +83,8 @@ def run_sweep(folder: Path, rates: dict[str, list[float]], more: dict[str, Any])
         "optimizer": {"weight_decay": 0},
         "metrics": {"log_interval_steps": 1},
     }
-    space = {
-        "optimizer.name": {"choice": list(rates)},
-        "optimizer.learning_rate": [{"choice": each, "when": {"optimizer.name": name}} for name, each in rates.items()],
-        **more,
-    }
-    if schedule_free := [name for name in rates if name.startswith("schedulefree")]:
-        space["schedule.name"] = {"choice": ["constant"], "when": {"optimizer.name": schedule_free}}
-    output = folder / f"sweep-{len(list(folder.glob('sweep*')))}"
     settings = {"metric": "eval/validation/loss", "export_best": False, "resources.cpus_per_worker": 1}
-    raylm.sweep({"base": base, "space": space, "search": "grid", "output": output}, settings)
+    raylm.sweep({"base": base, "space": space, "output": folder / name}, settings, resume="auto")
 
 
 def read_trials(folder: Path) -> pd.DataFrame:
@@ -127,23 +106,6 @@ def read_trials(folder: Path) -> pd.DataFrame:
             continue
         rows.append(row)
     return pd.DataFrame(rows, columns=["name", "rate", "seed", "validation", "test", "untrained"])
-
-
-def list_missing_rates(trials: pd.DataFrame) -> dict[str, list[float]]:
-    """Returns the rates to try next, for the optimizers whose best rate isn't yet between two worse ones."""
-    missing = {}
-    for name, first in FIRST_RATES.items():
-        losses = trials[(trials["name"] == name) & (trials["seed"] == 0)].set_index("rate")["validation"]
-        rates = [first, first * RATE_FACTOR]
-        if len(losses) >= 2:
-            best = losses.idxmin()
-            if min(losses.index) < best < max(losses.index):
-                continue
-            if not math.isfinite(losses[best]):
-                raise SystemExit(f"All trials of {name} have failed.")
-            rates = [best / RATE_FACTOR if best == min(losses.index) else best * RATE_FACTOR]
-        missing[name] = sorted({float(f"{rate:.2g}") for rate in rates} - set(losses.index))
-    return missing
 
 
 def build_table(trials: pd.DataFrame) -> pd.DataFrame:
@@ -214,15 +176,15 @@ def main() -> None:
     options = parser.parse_args()
     folder = options.output
     write_rows(options.data, folder)
-    while rates := list_missing_rates(read_trials(folder)):
-        run_sweep(folder, rates, {})
-    trials = read_trials(folder)
-    table = build_table(trials)
+    schedule_free = [name for name in LMFLOW_LOSSES if name.startswith("schedulefree")]
+    no_schedule = {"choice": ["constant"], "when": {"optimizer.name": schedule_free}}
+    run_sweep(folder, "sweep-rates", {"optimizer.name": list(LMFLOW_LOSSES), "schedule.name": no_schedule})
+    table = build_table(read_trials(folder))
     rate = float(table.loc["adamw", "rate"])
-    if missing := sorted(set(OTHER_SEEDS) - set(trials["seed"])):
-        baseline = {"choice": [True], "when": {"run.seed": missing[0]}}
-        run_sweep(folder, {"adamw": [rate]}, {"run.seed": {"choice": missing}, "training.eval_on_start": baseline})
-        trials = read_trials(folder)
+    best_adamw = {"optimizer.name": ["adamw"], "optimizer.learning_rate": [rate]}
+    baseline = {"choice": [True], "when": {"run.seed": OTHER_SEEDS[0]}}
+    run_sweep(folder, "sweep-seeds", {**best_adamw, "run.seed": OTHER_SEEDS, "training.eval_on_start": baseline})
+    trials = read_trials(folder)
     seeds = trials.loc[(trials["name"] == "adamw") & (trials["rate"] == rate), "test"]
     print(*format_results(table, seeds, trials), sep="\n")
     if options.chart:

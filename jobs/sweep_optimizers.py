@@ -2,9 +2,9 @@
 
     ray job submit --working-dir . -- python jobs/sweep_optimizers.py --output /shared/runs/optimizers
 
-No learning rate suits every optimizer, so each one tries three from its own range. Your own optimizers, written as
-file.py:Class, get the range in --own-rates. Trials run in parallel, one per GPU (or CPU core). If the job is
-interrupted, submit it again to resume.
+No learning rate suits every optimizer, so the sweep finds each one's best, starting from its default. Your own
+optimizers, written as file.py:Class, start from --own-rate. Trials run in parallel, one per GPU (or CPU core). If the
+job is interrupted, submit it again to resume.
 """
 
 import argparse
@@ -19,26 +19,21 @@ parser.add_argument("--output", default="~/raylm-runs/optimizers", help="a folde
 parser.add_argument(
     "--optimizers", nargs="+", default=["adamw", "lion", "examples/signum.py:Signum"], help="see docs/optimizers.md"
 )
-parser.add_argument("--own-rates", nargs=2, type=float, default=[2e-5, 2e-3], metavar=("LOW", "HIGH"))
+parser.add_argument("--own-rate", type=float, default=2e-4, help="the first learning rate for your own optimizers")
+parser.add_argument("--max-rates", type=int, default=6, help="the most learning rates to try per optimizer")
 parser.add_argument("--use-gpu", choices=["auto", "true", "false"], default="auto", help="auto: if a node has one")
 
 
 def main(args: argparse.Namespace) -> None:
-    own = [name for name in args.optimizers if ":" in name]
+    has_own = any(":" in name for name in args.optimizers)
     sweep = raylm.sweep(
         model=args.model,
         data=args.data,
-        eval_ratio=0.1,
+        optimizer=args.optimizers,
+        learning_rate=args.own_rate if has_own else "auto",
+        max_rates=args.max_rates,
         use_gpu=args.use_gpu,
         num_epochs=1,
-        space={
-            "optimizer.name": {"choice": args.optimizers},
-            "optimizer.learning_rate": [
-                {"loguniform": args.own_rates, "points": 3, "when": {"optimizer.name": own}},
-                {"suggested": True, "points": 3},
-            ],
-        },
-        search="grid",
         output=args.output,
         resume="auto",
     )

@@ -181,6 +181,10 @@ class TrainingError(RaylmError):
     """Training can't continue, for example because the loss is NaN or infinite."""
 
 
+class DivergenceError(TrainingError):
+    """Training has made the loss, the gradients or a sweep's metric NaN or infinite."""
+
+
 class FirstStepError(TrainingError):
     """The workers crashed or hung before their first step. The driver adds plainer settings."""
 

@@ -1,6 +1,6 @@
 # yaml-language-server: $schema=../raylm/schemas/sweep.json
-# Tunes LoRA's rank, alpha and learning rate in twelve trials: six random, then six chosen by TPE. At each rung, ASHA
-# stops trials outside the top third.
+# Tunes LoRA's rank and learning rate in twelve trials: the defaults, five random points, then six chosen by TPE. At each
+# rung, ASHA stops trials outside the top third. Alpha stays fixed, since it has much the same effect as the rate.
 base: examples/methods/lora.yaml
 set:
   data.eval: examples/data/identity_eval.json
@@ -11,7 +11,6 @@ set:
 output: runs/sweeps/lora
 space:
   lora.rank: {choice: [4, 8, 16, 32]}
-  lora.alpha: {choice: [8, 16, 32, 64]}
   optimizer.learning_rate: suggested  # centered on the default
 search: {name: optuna, startup_trials: 6}
 scheduler: {name: asha, grace_percent: 20, reduction_factor: 3}

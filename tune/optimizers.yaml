@@ -1,5 +1,5 @@
 # yaml-language-server: $schema=../raylm/schemas/sweep.json
-# LMFlow's optimizer comparison: GPT-2 on 10% of Alpaca, with four learning rates from each optimizer's suggested range.
+# LMFlow's optimizer comparison: GPT-2 on 10% of Alpaca, with each optimizer at its own best learning rate.
 # It needs a GPU, unlike benchmarks/optimizer_table.py. To use a local model and dataset:
 #   raylm sweep tune/optimizers.yaml model.path=FOLDER data.train=FILE
 base:
@@ -20,5 +20,4 @@ space:
   optimizer.name:
     choice: [rmsprop, lion, adam, adamp, adamw, adafactor, adabound, schedulefree_adamw, adan, nadam, adabelief, adamax,
              radam, adadelta, adagrad, yogi, novograd, sophia, lamb, lars, schedulefree_sgd, sgdp, sgd]
-  optimizer.learning_rate: {suggested: true, points: 4}
-search: grid
+search: walk

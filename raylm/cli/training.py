@@ -42,8 +42,8 @@ def add(commands: Commands) -> None:
         "--memory-gib", type=float, metavar="X", help="GiB of memory per rank (default: what the devices have)"
     )
     add_settings(plan, _TRAIN_CONFIG, raylm.train)
-    summary = "search for the best hyperparameters with Ray Tune"
-    example = "Qwen/Qwen3-0.6B data=chats.jsonl eval_ratio=0.1 space.learning_rate=suggested trials=8"
+    summary = "find the best learning rate, or other hyperparameters, with Ray Tune"
+    example = "Qwen/Qwen3-0.6B data=chats.jsonl"
     sweep = add_command(commands, "sweep", _sweep, summary, example)
     sweep.add_argument(
         "--resume",
@@ -164,7 +164,8 @@ def _print_outline(source: str | None, overrides: list[str], *, as_json: bool) -
         print(json.dumps(hide_secrets(dataclasses.asdict(outline))))
         return
     print(f"folder          {outline.sweep_dir}")
-    print(f"trials          {outline.trials or 'until the budget is used up'}, by {outline.metric} ({outline.mode})")
+    print(f"search          {outline.search}")
+    print(f"ranked by       {outline.metric} ({outline.mode})")
     for number, settings in enumerate(outline.first):
         print(f"trial {number:<10}{format_settings(settings)}")
     if outline.trials is None or outline.trials > len(outline.first):

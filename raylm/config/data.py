@@ -178,9 +178,10 @@ class DataConfig(BaseConfig):
     """Training datasets: a path, or a list of paths and mappings with `path`, `format`, `weight`, …"""
     eval: EvalSources = ()
     """Validation sets. If there are several, each one's loss is also reported separately."""
-    eval_ratio: Annotated[float, Field(ge=0, lt=1)] | None = None
+    eval_ratio: Annotated[float, Field(ge=0, lt=1)] | Literal["auto"] | None = None
     """Fraction of `data.train` to hold out as a validation set, such as 0.05. A hash of each row's prompt decides, so
-    every run holds out the same rows, and the fraction is approximate. Can't be combined with `data.eval`."""
+    every run holds out the same rows, and the fraction is approximate. `auto`, a sweep's default, takes 10%, or about
+    1,000 rows of a larger dataset. Can't be combined with `data.eval`."""
     train_ratio: float = Field(default=1.0, gt=0, le=1)
     """Fraction of each dataset's training rows to use. Unlike `data.sample`, it leaves the validation set unchanged.
     Smaller fractions are subsets of larger ones. Reports count rows and tokens before it's applied."""

@@ -285,7 +285,8 @@ def _parse_override(item: str, config_class: type[BaseConfig]) -> tuple[str, Any
     if field is None:
         return name, value
     types = collect_types(field.annotation)
-    if isinstance(value, dict | list) and not accepts(types, value):
+    is_choice = bool(config_class.PASSES_ON) and isinstance(value, list) and len(value) > 1  # for a sweep to try
+    if isinstance(value, dict | list) and not (accepts(types, value) or is_choice):
         value = text  # such as `User: {input_text}` for a template
     if Mark.TEXT in field.metadata:
         value = text if re.fullmatch(r"\[/?[A-Z_\d]+\]", text) else value  # a marker such as [INST]

@@ -9,6 +9,7 @@ from raylm.config.base import BaseConfig, OptionalSection, ValueT
 
 TrackerName = Literal["tensorboard", "wandb", "mlflow"]
 Name = Annotated[str, Field(min_length=1, max_length=128)]
+TASK_SCORE = re.compile("eval/(.+)/accuracy")
 REWARD_SOURCE_METRIC = re.compile(r"(?:train|eval)/rewards/([^/]+)/mean")
 """Matches a reward source's mean. Group 1 is the source's name."""
 _MAXIMIZED = ("/accuracy", "/reward", "/rewards/chosen", "/rewards/margins")

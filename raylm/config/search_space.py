@@ -8,7 +8,8 @@ import math
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Annotated, Any, Literal, Self, TypeGuard
 
-from pydantic import AfterValidator, BeforeValidator, Field, model_validator
+from pydantic import AfterValidator, BeforeValidator, Field, JsonValue, model_validator
+from pydantic_core import to_jsonable_python
 
 from raylm.config.base import BaseConfig, ValueT, collect_types, name_objects
 from raylm.config.names import find_field, flatten_sections, qualify_name
@@ -182,6 +183,11 @@ class DimensionConfig(BaseConfig):
         return self.choice is None
 
     @property
+    def has_several_values(self) -> bool:
+        """Whether there's anything to search."""
+        return self.choice is None or len(self.choice) > 1
+
+    @property
     def bounds(self) -> tuple[float, float]:
         """Lower and upper end of a range. Not for `suggested`."""
         low, high = getattr(self, self.kind)
@@ -196,6 +202,13 @@ class DimensionConfig(BaseConfig):
     def is_logarithmic(self) -> bool:
         """Whether values are sampled on a log scale."""
         return self.kind in _LOGARITHMIC
+
+    def contains(self, value: JsonValue) -> bool:
+        """Returns whether a search could choose this value. Not for `suggested`."""
+        if self.choice is not None:
+            return value in to_jsonable_python(self.choice)
+        low, high = self.bounds
+        return isinstance(value, int | float) and low <= value <= high and self.quantize(value) == value
 
     def quantize(self, value: float) -> float | int:
         """Returns the nearest value that `multiple_of` and the kind allow."""
@@ -281,11 +294,15 @@ def _lists_values(value: object) -> TypeGuard[list[Any]]:
     return not any(isinstance(item, dict | DimensionConfig) or item == "suggested" for item in value)
 
 
-def _check_unambiguous(key: str, values: list[Any]) -> None:
-    """Raises ValueError if the values to try could also be meant as one value, as with `lora.target_modules`."""
+def may_be_list(key: str) -> bool:
+    """Returns whether a list can be a training setting's value, as with `lora.target_modules`."""
     field = find_field(TrainConfig, key) or find_field(TrainConfig, key.rpartition(".")[0])  # or a mapping's entry
-    may_be_list = field and collect_types(field.annotation) & {list, tuple, Any}
-    if may_be_list and values and not any(isinstance(item, list) for item in values):
+    return bool(field and collect_types(field.annotation) & {list, tuple, Any})
+
+
+def _check_unambiguous(key: str, values: list[Any]) -> None:
+    """Raises ValueError if the values to try could also be meant as one value."""
+    if may_be_list(key) and values and not any(isinstance(item, list) for item in values):
         raise ValueError(f"{key} may be a list. To try each item, write {{choice: {values}}}. To use all, [{values}]")
 
 

@@ -31,14 +31,17 @@ from raylm.config.search_space import (
     flag_grid_searches,
     flatten_overrides,
     list_tune_classes,
+    may_be_list,
 )
 from raylm.config.train import TrainConfig
 from raylm.storage.urls import hide_secrets
 
 LEARNING_RATE_KEY = "optimizer.learning_rate"
-"""The setting for which the optimizer table suggests a range."""
+"""The setting that a walk searches, and for which the optimizer table suggests a range."""
 _TUNE_CLASSES = {"search": ("Searcher", "BasicVariantGenerator"), "scheduler": ("TrialScheduler",)}
 """Setting -> the classes of Ray Tune whose instances it accepts."""
+_EXHAUSTIVE = ("grid", "walk")
+"""Searches that try every combination, and so end by themselves."""
 _SECRET_ENDINGS = ("key", "token", "secret", "password")
 _MAX_DEPTH = 6
 """Levels of nested arguments that are described. Objects may refer to each other."""
@@ -111,6 +114,18 @@ def _add_default_mode(values: ValueT) -> ValueT | dict[str, Any]:
     return values
 
 
+def _move_lists_to_space(values: ValueT) -> ValueT | dict[str, Any]:
+    """Reads a list for a setting that takes a single value as the values to try."""
+    if not (isinstance(values, dict) and isinstance(values.get("set"), dict)):
+        return values
+    settings = flatten_overrides(values["set"])
+    lists = {key: value for key, value in settings.items() if isinstance(value, list) and not may_be_list(key)}
+    space = values.get("space", {})
+    if not (lists and isinstance(space, dict)):
+        return values
+    return values | {"set": {key: settings[key] for key in settings if key not in lists}, "space": space | lists}
+
+
 def _wrap_name_in_section(value: ValueT) -> ValueT | dict[str, str]:
     """Accepts a name in place of a section."""
     return {"name": value} if isinstance(value, str) else value
@@ -119,17 +134,15 @@ def _wrap_name_in_section(value: ValueT) -> ValueT | dict[str, str]:
 class SearchConfig(BaseConfig):
     """How each trial's hyperparameters are chosen."""
 
-    name: Literal["grid", "random", "optuna"] = "random"
-    """`grid`: all combinations. `random`: random samples. `optuna`: learns from earlier trials (TPE, arXiv:1206.2944
-    and 2304.11127)."""
+    name: Literal["auto", "walk", "grid", "random", "optuna"] = "auto"
+    """`walk`: finds the best learning rate for each combination of the other settings, in steps of a factor of three
+    from the default. `grid`: all combinations. `random`: random samples. `optuna`: learns from earlier trials (TPE,
+    arXiv:1206.2944 and 2304.11127). `auto`: `random` for ranges, `grid` if the space lists the learning rates or
+    there's a scheduler, and otherwise `walk`."""
+    max_rates: int = Field(default=6, ge=1)
+    """`walk`: maximum number of learning rates for each combination."""
     startup_trials: int = Field(default=8, ge=1)
-    """`optuna`: number of random trials to run first."""
-
-    @model_validator(mode="after")
-    def check_settings(self) -> Self:
-        if "startup_trials" in self.model_fields_set and self.name != "optuna":
-            raise ValueError(f"startup_trials is for optuna, not {self.name}. Remove it")
-        return self
+    """`optuna`: number of trials to run before it starts to learn from them."""
 
 
 class SchedulerConfig(BaseConfig):
@@ -154,7 +167,7 @@ class BudgetConfig(BaseConfig):
     """Limits for the whole sweep, which ends at whichever comes first."""
 
     trials: Annotated[int, Field(ge=1)] | None = None
-    """Number of trials. Default for a grid search: all combinations."""
+    """Number of trials. Default for a grid or a walk: as many as it takes."""
     time_s: Annotated[float, Field(gt=0)] | None = None
     """Wall-clock limit in seconds, including time spent before resuming."""
     tokens: Annotated[int, Field(ge=1)] | None = None
@@ -196,14 +209,15 @@ class SweepConfig(BaseConfig):
     """Training configuration that all trials share: a YAML file or a mapping."""
     set: DottedSettings = {}
     """Overrides for `base`, by dotted key. On the command line, just pass `key=value`."""
-    output: LocalPath = Field(default="runs/sweep", min_length=1)
-    """Folder for trials, results and the best checkpoint. On a cluster, all nodes need access to it."""
-    space: Space = Field(min_length=1)
+    output: LocalPath = Field(default="auto", min_length=1)
+    """Folder for trials, results and the best checkpoint. On a cluster, all nodes need access to it. `auto`: the first
+    unused of runs/sweep, runs/sweep-2, and so on."""
+    space: Space = {}
     """Search space, mapping dotted training settings to the values to try. In a list of alternatives, the first whose
-    `when` matches is used."""
+    `when` matches is used. On the command line, `optimizer=[adamw,lion]` adds a setting too."""
     metric: str | None = None
-    """Metric from metrics.jsonl that ranks the trials. Default: `eval/loss` with `data.eval`, otherwise `train/loss`,
-    which is noisier because it comes from the last step alone."""
+    """Metric from metrics.jsonl that ranks the trials. Default: `eval/loss`, on rows that are held out if there's no
+    validation set. With `data.eval_ratio=0`, it's the last step's `train/loss`, which is noisy."""
     mode: Literal["min", "max"] = "min"
     """Whether the metric is minimized or maximized. Default: `max` for accuracies and rewards, otherwise `min`."""
     search: Annotated[SearchConfig | TuneObject, _validate_as(SearchConfig), BeforeValidator(_wrap_name_in_section)] = (
@@ -216,14 +230,28 @@ class SweepConfig(BaseConfig):
     resources: ResourcesConfig = ResourcesConfig()
     max_concurrent_trials: Annotated[int, Field(ge=1)] | Literal["auto"] = "auto"
     """Maximum number of trials to run at once. `auto`: as many as fit on the cluster."""
-    seed: int = Field(default=0, ge=0, lt=2**31)
-    """Seed for the search. Training uses `run.seed` from `base`."""
     keep: Literal["best", "all"] = "best"
     """Which trials keep their best and latest checkpoints."""
     export_best: bool = True
     """Export the best checkpoint to `output`/best/export."""
 
     _add_mode = model_validator(mode="before")(_add_default_mode)
+    _move_lists = model_validator(mode="before")(_move_lists_to_space)
+
+    @property
+    def search_name(self) -> str:
+        """`search.name`, or what `auto` stands for."""
+        if self.search.name != "auto":
+            return self.search.name
+        if any(one.is_range and not one.points for alternatives in self.space.values() for one in alternatives):
+            return "random"
+        has_scheduler = self.scheduler.name != "none"
+        return "grid" if LEARNING_RATE_KEY in self.space or (self.space and has_scheduler) else "walk"
+
+    @property
+    def searched_keys(self) -> list[str]:
+        """The training settings that a trial gets from the search."""
+        return list(dict.fromkeys([*self.space, LEARNING_RATE_KEY] if self.search_name == "walk" else self.space))
 
     @field_validator("search", "scheduler", mode="wrap")
     @classmethod
@@ -256,9 +284,9 @@ class SweepConfig(BaseConfig):
         if "search" not in values and not all(is_grid):
             raise ValueError("tune.grid_search can't be mixed with random values. Use tune.choice, or search=grid")
         config = validate({"search": "grid", **values})
-        if config.search.name != "grid":
+        if config.search_name not in _EXHAUSTIVE:
             raise ValueError(
-                f"tune.grid_search doesn't work with {config.search.name}. Use tune.choice, or search=grid"
+                f"tune.grid_search doesn't work with {config.search_name}. Use tune.choice, or search=grid"
             )
         return config
 
@@ -271,21 +299,44 @@ class SweepConfig(BaseConfig):
         return self
 
     @model_validator(mode="after")
-    def check_budget(self) -> Self:
-        if self.search.name != "grid" and self.budget == BudgetConfig():
-            raise ValueError(f"search.name={self.search.name} needs a limit. Set budget.trials, time_s or tokens")
+    def check_search(self) -> Self:
+        name = self.search_name
+        if name != "walk" and not self.space:
+            raise ValueError(f"search={name} needs a space. Add one, or remove search to find the learning rate")
+        if name not in _EXHAUSTIVE and self.budget == BudgetConfig():
+            raise ValueError(f"search.name={name} needs a limit. Set budget.trials, time_s or tokens")
+        given = self.search.model_fields_set if isinstance(self.search, SearchConfig) else ()
+        for setting, owner in (("startup_trials", "optuna"), ("max_rates", "walk")):
+            if setting in given and name != owner:
+                raise ValueError(f"search: {setting} is for {owner}, not {name}. Remove it")
+        return self
+
+    @model_validator(mode="after")
+    def check_walk(self) -> Self:
+        if self.search_name != "walk":
+            return self
+        if self.scheduler.name != "none":
+            raise ValueError(
+                "search=walk can't be combined with a scheduler, because the best learning rate often trails early in "
+                "a run. Remove the scheduler, or list the rates to try with search=grid"
+            )
+        if any(dimension.has_several_values for dimension in self.space.get(LEARNING_RATE_KEY, ())):
+            raise ValueError(
+                f"space.{LEARNING_RATE_KEY}: search=walk only takes a rate to start from. Give one, or set search=grid"
+            )
         return self
 
     @model_validator(mode="after")
     def check_points(self) -> Self:
+        name = self.search_name
         for key, alternatives in self.space.items():
             for dimension in alternatives:
-                if self.search.name == "grid" and dimension.is_range and dimension.points is None:
+                if name in _EXHAUSTIVE and dimension.is_range and dimension.points is None:
                     raise ValueError(
-                        f"space.{key}: search.name=grid needs points for a range. Set points, or use choice"
+                        f"space.{key}: search.name={name} needs points for a range. Set points, or use choice"
                     )
-                if self.search.name != "grid" and dimension.points is not None:
-                    raise ValueError(f"space.{key}: points is for search.name=grid, not {self.search.name}. Remove it")
+                if name not in _EXHAUSTIVE and dimension.points is not None:
+                    raise ValueError(f"space.{key}: points is for search.name=grid, not {name}. Remove it")
         return self
 
     @model_validator(mode="after")

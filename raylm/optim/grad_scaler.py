@@ -11,7 +11,7 @@ from collections.abc import Mapping
 import torch
 from torch import Tensor
 
-from raylm.errors import TrainingError
+from raylm.errors import DivergenceError
 
 # The first four are the defaults of torch.amp.GradScaler.
 INITIAL_SCALE = 65536.0
@@ -47,7 +47,7 @@ class LossScaler:
         """Returns whether to take the step, and updates the scale. Deletes the gradients of a skipped step.
 
         Raises:
-            TrainingError: The gradients are not finite even without scaling.
+            DivergenceError: The gradients are not finite even without scaling.
         """
         if math.isfinite(grad_norm):
             self.growth_tracker += 1
@@ -60,7 +60,7 @@ class LossScaler:
         self.growth_tracker = 0
         self.overflows += 1
         if self.scale < MIN_SCALE:
-            raise TrainingError(
+            raise DivergenceError(
                 f"step {step}",
                 "the gradients are not finite at any loss scale; the weights were not updated.",
                 "Set precision=fp32, or lower learning_rate.",

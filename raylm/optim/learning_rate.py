@@ -57,7 +57,7 @@ def suggest_learning_rates(method: str, objective: str, optimizer: str, width: i
         ConfigError: The optimizer is unknown, or the user's own.
     """
     if is_own_optimizer(optimizer):
-        remedy = "Set a number. In a sweep, list a range with `when: {optimizer.name: ...}` before `suggested`."
+        remedy = "Set learning_rate to a number. In a sweep, that's where the search starts."
         raise ConfigError("optimizer.learning_rate", f"has no default or suggested range for {optimizer}.", remedy)
     spec = get_optimizer_spec(optimizer)
     scaling = _FAMILIES[spec.family]

@@ -24,7 +24,7 @@ from raylm.storage.remote_path import AnyPath
 from raylm.version import __version__
 
 ATTEMPTS_FILE = "attempts.jsonl"
-FORMAT = 14
+FORMAT = 15
 """Format version of run directories, checkpoints and sweeps. Bump it when stored settings, metrics or columns are
 renamed. Files in any other format are rejected, not converted."""
 OTHER_FORMAT_PROBLEM = "was written by another version of raylm, in a format that this version cannot read."

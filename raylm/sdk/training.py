@@ -7,6 +7,7 @@ import os
 import signal
 from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
@@ -215,6 +216,9 @@ def sweep(
 ) -> SweepResult:
     """Searches for the best hyperparameters with Ray Tune, training one model per trial and keeping the best.
 
+    Takes the same arguments as `train`, and by default finds the learning rate. To compare other settings too, pass a
+    list of values, as in `optimizer=["adamw", "lion"]`.
+
     Ctrl-C saves a checkpoint and then raises `KeyboardInterrupt`. SIGTERM does the same with `SystemExit(143)`.
 
     Args:
@@ -222,12 +226,12 @@ def sweep(
         overrides: More settings, as in `train`. Training settings apply to all trials.
         model: Hub ID, folder, URI or run.
         data: A file, folder, `hf://ORG/NAME`, DataFrame, dataset or list of rows.
-        output: The sweep's folder. Default: runs/sweep.
+        output: The sweep's folder. Default: a new one, such as runs/sweep.
         base: Training settings that all trials share: a YAML file or a mapping.
         space: Setting -> the values to try, also as Ray Tune distributions (docs/sweeps.md).
-        trials: Number of trials.
-        metric: Ranks the trials. Default: `eval/loss` with a validation set, otherwise `train/loss`.
-        search: `random` (the default), `grid`, `optuna`, or a Ray Tune searcher.
+        trials: Maximum number of trials.
+        metric: Ranks the trials. Default: `eval/loss`, on held-out rows if there's no validation set.
+        search: `walk`, `grid`, `random`, `optuna`, or a Ray Tune searcher. Default: whichever suits the space.
         scheduler: `asha` or a Ray Tune scheduler, to stop unpromising trials early.
         resume: `auto` continues the sweep in `output` if there is one. A sweep's folder continues it with its saved
             settings, instead of `config`. Either way, the budget may change.
@@ -243,8 +247,7 @@ def sweep(
         ClusterError: The cluster cannot be reached, or has no room for a trial.
 
     Example:
-        space = {"learning_rate": {"loguniform": [1e-5, 1e-3]}}
-        result = raylm.sweep(base="run.yaml", space=space, trials=8)
+        result = raylm.sweep("Qwen/Qwen3-0.6B", data="chats.jsonl")
         print(result.settings, result.trials_dataframe)
     """
     keywords = drop_defaults(
@@ -295,8 +298,9 @@ def start_or_resume_sweep(
 
         return resume_sweep(resume, overrides, keywords, retry_failed=retry_failed)
     loaded = load_with_objects(SweepConfig, config, overrides, keywords)
-    from raylm.tuning.run import has_started, resume_same_sweep, run_sweep, snapshot_into_sweep
+    from raylm.tuning.run import choose_output, has_started, resume_same_sweep, run_sweep, snapshot_into_sweep
 
+    loaded = replace(loaded, config=choose_output(loaded.config, resumes=bool(resume)))
     if resume and has_started(loaded.config):
         return resume_same_sweep(loaded.config, retry_failed=retry_failed)
     source = os.fspath(config) if is_yaml_file(config) else ""

@@ -5,7 +5,7 @@ The workers decide, because a restart can bring different nodes or a different n
 
 import logging
 import socket
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -71,18 +71,26 @@ def choose_experts_folder(job: WorkerJob, host_share: float, *, rank: int, world
     return job.run_dir.path
 
 
-def fits_in_host_memory(num_bytes: int, *, world_size: int) -> bool:
+def fits_in_host_memory(num_bytes: int, *, world_size: int, host_share: float = 1.0) -> bool:
     """Returns whether all ranks can allocate `num_bytes` at once, and still have that much free for later steps.
 
     All ranks must call it, and get the same answer.
+
+    Args:
+        host_share: This rank's share of the node. The other runs there may allocate as much at the same moment.
     """
-    ranks = [(measure_rank_memory(1.0), num_bytes)] * world_size
+    ranks = [(measure_rank_memory(1.0), num_bytes, host_share)] * world_size
     if world_size > 1:
         dist.all_gather_object(ranks, ranks[0])
     needed = Counter[str]()
-    for rank, rank_bytes in ranks:
+    shares = defaultdict[str, float](float)
+    for rank, rank_bytes, share in ranks:
         needed[rank.node] += rank_bytes
-    return all(2 * needed[rank.node] <= rank.node_free - _RAY_RESERVE_RATIO * rank.host_reserved for rank, _ in ranks)
+        shares[rank.node] = min(1.0, shares[rank.node] + share)
+    return all(
+        2 * needed[rank.node] <= shares[rank.node] * (rank.node_free - _RAY_RESERVE_RATIO * rank.host_reserved)
+        for rank, _, _ in ranks
+    )
 
 
 def measure_rank_memory(host_share: float) -> RankMemory:

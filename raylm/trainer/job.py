@@ -11,7 +11,6 @@ from raylm.runs.attempts import Attempt
 from raylm.runs.checkpoints.layout import read_meta
 from raylm.runs.run_dir import RunDir
 from raylm.storage.remote_path import AnyPath, retry
-from raylm.trainer.supervisor import ScoreReport
 
 if TYPE_CHECKING:
     from raylm.data.batching.sampler import WindowStart
@@ -152,5 +151,5 @@ class WorkerResult:
     """Why the run ended before its last step, or None."""
     node_id: str | None = None
     """Ray's id of the worker's node. None without Ray."""
-    last_report: ScoreReport | None = None
-    """A trial's score at the step where it ended, if it has one."""
+    saved_step: int = 0
+    """The step of the last checkpoint that the workers wrote, or 0 if they wrote none."""

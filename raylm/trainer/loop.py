@@ -13,11 +13,23 @@ from raylm.trainer.callbacks.base import Callback, Run, StepResult, get_step_see
 from raylm.trainer.step import LOWER_LEARNING_RATE, StepOutput, train_step
 
 
-def train_loop(run: Run, steps: Iterable[Sequence[PackedBatch]], callbacks: Sequence[Callback]) -> None:
+def needs_checkpoint(run: Run) -> bool:
+    """Returns whether a step ends with a checkpoint, once the ranks have combined their requests."""
+    return run.save_requested or run.needs_backup or run.is_over
+
+
+def train_loop(
+    run: Run,
+    steps: Iterable[Sequence[PackedBatch]],
+    callbacks: Sequence[Callback],
+    *,
+    should_save: Callable[[Run], bool] = needs_checkpoint,
+) -> None:
     """Trains from `run.step` to the last step, or until a callback stops the run.
 
     Args:
         steps: This rank's micro-batches of each global batch, in order.
+        should_save: Called on all ranks after each step, and must give them the same answer.
 
     Raises:
         TrainingError: The loss or the gradient is not finite; the weights are then not updated.
@@ -66,9 +78,11 @@ def train_loop(run: Run, steps: Iterable[Sequence[PackedBatch]], callbacks: Sequ
             with _save_if_inputs_fail(run, callbacks, saved_step):
                 for callback in callbacks:
                     _call(callback.after_step, run, result)
-            if _agree_to_save(run):
+            _combine_requests(run)
+            if should_save(run):
                 saved_step = run.step
                 _save(run, callbacks)
+            run.needs_backup = False
 
 
 def _build_step_result(run: Run, output: StepOutput, *, seconds: float, data_seconds: float) -> StepResult:
@@ -136,13 +150,12 @@ def _call(method: Callable[..., None], run: Run, *arguments: StepResult) -> None
         raise
 
 
-def _agree_to_save(run: Run) -> bool:
-    """Combines the requests of all ranks to save or stop. Returns whether to write a checkpoint."""
+def _combine_requests(run: Run) -> None:
+    """Passes each rank's requests to save or stop on to all the others."""
     run.heartbeat(f"has finished step {run.step}")
     requests = [run.save_requested, run.needs_backup, bool(run.requested_stop)]
     save, backup, stop = run.strategy.sum_numbers(requests).tolist()
     run.save_requested = bool(save)
-    run.needs_backup = False
+    run.needs_backup = bool(backup)
     if stop and run.step < run.num_steps:
         run.stopped = run.requested_stop or "a callback on another rank requested it"
-    return bool(save or backup) or run.is_over

@@ -47,7 +47,7 @@ from raylm.trainer.channel import Channel
 from raylm.trainer.data import WorkerData, receive_steps
 from raylm.trainer.host_memory import choose_experts_folder
 from raylm.trainer.job import THIS_PROCESS, Launcher, Report, WorkerJob, WorkerResult
-from raylm.trainer.loop import train_loop
+from raylm.trainer.loop import needs_checkpoint, train_loop
 from raylm.trainer.methods.base import load_method
 from raylm.trainer.model_files import fetch_models
 from raylm.trainer.overview import log_overview
@@ -74,7 +74,7 @@ def train_worker(
     host_share: float = 1.0,
     report: Report = lambda metrics, checkpoint: None,
 ) -> WorkerResult:
-    """Trains on this rank, and ends with a complete checkpoint.
+    """Trains on this rank, and ends with a complete checkpoint, unless it's a trial that can't win its sweep.
 
     Args:
         channel: This rank's link to the outside.
@@ -120,21 +120,28 @@ def train_worker(
     if not config.objective.is_online:
         steps = receive_steps(run, data.read_training(run))
     reports = Reports(report)
-    trial = TrialReports(channel.supervisor) if job.is_trial else None
-    callbacks = [*build_callbacks(run, data, channel, is_node_preempted, trial), reports]
+    score = compute_trial_score if job.is_trial else compute_score
+    checkpoints = Checkpoints(data, channel, score, host_share=host_share)
+    trial = TrialReports(channel.supervisor, checkpoints) if job.is_trial else None
+    callbacks = [*build_callbacks(run, data, channel, is_node_preempted, checkpoints, trial), reports]
     try:
-        train_loop(run, steps, callbacks)
+        train_loop(run, steps, callbacks, should_save=trial.needs_checkpoint if trial else needs_checkpoint)
     except (UnscoredError, LateDataError):
         # The first error ends all workers, so no rank may raise it before the checkpoint of all ranks is complete.
         strategy.sum_numbers([0]).tolist()
         raise
     # `Callback.close` can't send the last report: it also runs after an error, when a rank may be missing.
     reports.send(run)
-    return WorkerResult(run.step, run.stopped, last_report=trial.last if trial else None)
+    return WorkerResult(run.step, run.stopped, saved_step=run.saved_step or 0)
 
 
 def build_callbacks(
-    run: Run, data: WorkerData, channel: Channel, is_node_preempted: Callable[[], bool], trial: TrialReports | None
+    run: Run,
+    data: WorkerData,
+    channel: Channel,
+    is_node_preempted: Callable[[], bool],
+    checkpoints: Checkpoints,
+    trial: TrialReports | None,
 ) -> Iterator[Callback]:
     """Yields all callbacks of a run in the order in which they are called. Imports only those that the run uses."""
     config = run.config
@@ -178,7 +185,7 @@ def build_callbacks(
 
         yield OnlineReference()
     # From here on, the weights are the checkpoint's.
-    yield Checkpoints(data, channel, compute_trial_score if trial else compute_score)
+    yield checkpoints
     yield Heartbeat(channel)  # before anything waits for the supervisor
     yield History(channel)
     yield StopRequests(channel, is_node_preempted)

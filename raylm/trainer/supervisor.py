@@ -3,8 +3,9 @@
 The supervisor (training/supervisor.py) may restart at any moment, so every call here is safe to repeat.
 """
 
+import secrets
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import Any, Protocol
 
@@ -92,7 +93,10 @@ class ScoreReport:
         value: The sweep's metric.
         progress: Percent of the trial's steps.
         step_s: Median seconds per training step so far.
-        optimizer_bytes: See `CheckpointMeta`. None without a checkpoint.
+        optimizer_bytes: Size of the optimizer's state, counted once however many ranks share or copy it.
+        after_step: The reports up to this step still count. Any later ones came from workers that were lost.
+        is_last: Whether the run ends here.
+        id: Tells the report from another one for the same step, after a restart.
     """
 
     step: int
@@ -101,6 +105,18 @@ class ScoreReport:
     metrics: dict[str, float]
     step_s: float | None = None
     optimizer_bytes: int | None = None
+    after_step: int = 0
+    is_last: bool = False
+    id: str = field(default_factory=lambda: secrets.token_hex(8))
+
+
+@dataclass(frozen=True, slots=True)
+class Decision:
+    """A sweep's answer to a report: whether the step gets a checkpoint, and why the trial ends there, if it does."""
+
+    report_id: str
+    saves: bool
+    stop_reason: str | None = None
 
 
 class Supervisor(Protocol):
@@ -124,5 +140,5 @@ class Supervisor(Protocol):
     def describe_hang(self, world_size: int, timeout_s: float) -> str:
         """Returns which ranks are stuck, and notes that for the driver."""
 
-    def report(self, report: ScoreReport) -> Request | None:
+    def report(self, report: ScoreReport) -> Decision | None:
         """Returns the sweep's decision about a trial, or None if there's none after about a second."""

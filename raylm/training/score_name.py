@@ -4,19 +4,15 @@ A resumed run may have another validation set, task or reward function, which pu
 a score's name includes a digest of what it's measured on, and only scores with the same name are compared.
 """
 
-import re
-
 import numpy as np
 
-from raylm.config.metrics import REWARD_SOURCE_METRIC
+from raylm.config.metrics import REWARD_SOURCE_METRIC, TASK_SCORE
 from raylm.config.train import TrainConfig
 from raylm.data.tokenization.table import TokenTable, compute_row_digest, gather_sequences
 from raylm.runs.metrics import EVAL_ROLLOUT_METRICS
 from raylm.training.data.datasets import PreparedData
 from raylm.training.resolve import ResolvedRun
 from raylm.utils.keys import compute_key
-
-_TASK_SCORE = re.compile("eval/(.+)/accuracy")
 
 
 def name_score(resolved: ResolvedRun, data: PreparedData) -> str:
@@ -34,7 +30,7 @@ def digest_scored_rows(config: TrainConfig, data: PreparedData) -> str:
     metric = config.checkpoint.metric
     if not metric.startswith("eval/"):
         return ""
-    if task := _TASK_SCORE.fullmatch(metric):
+    if task := TASK_SCORE.fullmatch(metric):
         from raylm.trainer.callbacks.tasks import digest_task
 
         return digest_task(config, task[1])
@@ -55,7 +51,7 @@ def _digest_scoring(resolved: ResolvedRun) -> str:
     metric = config.checkpoint.metric
     if not metric.startswith("eval/"):
         return ""
-    if task := _TASK_SCORE.fullmatch(metric):
+    if task := TASK_SCORE.fullmatch(metric):
         from raylm.trainer.callbacks.tasks import is_chat_task
 
         return compute_key(config.data.system, config.data.template_options) if is_chat_task(config, task[1]) else ""

@@ -28,6 +28,7 @@ from raylm.storage.files import write_atomically
 from raylm.trainer.supervisor import (
     Batch,
     CheckpointSaved,
+    Decision,
     FirstStepDone,
     HostFound,
     RankEvent,
@@ -70,7 +71,7 @@ class RunSupervisor:
                 for event in batch.events:
                     self._write(event, batch.group, read_written)
             self._received[batch.sender] = max(batch.number, last_number or 0)
-        return self._find_request()
+        return Request.STOP if (self._run.path / STOP_FILE).exists() else Request.CONTINUE
 
     def begin_group(self, step: int, attempt: int) -> str:
         """See `Supervisor`. The name is the group's folder in the row log (runs/row_log.py), and sorts by age."""
@@ -103,12 +104,9 @@ class RunSupervisor:
                 write_atomically(self._run.stuck, describe_stuck_ranks(self._statuses, world_size, timeout_s))
             return self._run.stuck.read_text()
 
-    def report(self, report: ScoreReport) -> Request | None:
-        """See `Supervisor`. Outside a sweep, nobody decides."""
-        return self._find_request()
-
-    def _find_request(self) -> Request:
-        return Request.STOP if (self._run.path / STOP_FILE).exists() else Request.CONTINUE
+    def report(self, report: ScoreReport) -> Decision | None:
+        """See `Supervisor`. Outside a sweep, there's no other trial to beat."""
+        return Decision(report.id, saves=True)
 
     def _write(self, event: RankEvent, group: str, read_written: Callable[[Path], bytes]) -> None:
         run = self._run

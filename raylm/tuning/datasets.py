@@ -6,6 +6,9 @@ from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 
+import numpy as np
+
+from raylm.config.metrics import TASK_SCORE
 from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError
 from raylm.runs.events import EVENTS_FILE
@@ -17,12 +20,14 @@ from raylm.training.resume.fingerprint import fingerprint_inputs
 from raylm.training.score_name import digest_scored_rows
 from raylm.tuning.space import Settings, format_settings
 from raylm.tuning.trial_configs import Samples
+from raylm.utils.formatting import format_count
 from raylm.utils.keys import compute_key
 
 logger = logging.getLogger(__name__)
 
 _MAX_DATASETS = 16
 """How many prepared datasets stay in memory. Trials read the rest from the cache."""
+_MIN_VALIDATION_ROWS = 50
 _SPEED_METRICS = ("train/tokens_per_second", "train/mfu", "train/step_s", "train/data_wait_s")
 
 PlanTrial = Callable[[Settings, TrainConfig, PreparedData], None]
@@ -80,6 +85,8 @@ class SweepData:
                 with_auto_batch = config.replace({"training.global_batch_size": "auto"})
                 default = choose_steps(with_auto_batch, data.table, scale=data.scale)
                 self._num_epochs = max(self._num_epochs, default.num_epochs or 0)
+            if not self._datasets:
+                _warn_if_validation_set_is_small(config, data)
             self._check_rows(settings, config.replace_auto(global_batch_size=self._batch_size), data)
             plan_trial(settings, config, data)
             self._fingerprints.append((config, fingerprint_data(data.dataset, data.table)))
@@ -137,6 +144,21 @@ class SweepData:
                 "Rank them on one data.eval whose rows fit the shortest data.max_seq_len. To compare tokenizers, "
                 "templates or data.loss_on, rank by a task score: set evaluation.tasks and metric=eval/TASK/accuracy.",
             )
+
+
+def _warn_if_validation_set_is_small(config: TrainConfig, data: PreparedData) -> None:
+    table = data.evaluation or data.prompts
+    metric = config.checkpoint.metric
+    if table is None or not metric.startswith("eval/") or TASK_SCORE.fullmatch(metric):
+        return
+    num_rows = len(np.unique(table.rows))
+    if num_rows < _MIN_VALIDATION_ROWS:
+        logger.warning(
+            "The validation set has only %s, so the best trial may just be the luckiest. Aim for %d or more, with %s.",
+            format_count(num_rows, "row"),
+            _MIN_VALIDATION_ROWS,
+            "a higher eval_ratio or more data" if config.data.eval_ratio else "a larger data.eval",
+        )
 
 
 def compute_data_key(config: TrainConfig) -> str:

@@ -88,7 +88,7 @@ class TrialPlanner:
         folder = self._configs.sweep_dir
         smallest = min(self.samples, key=lambda sample: sample.kept_bytes)
         writing = smallest if recorder.trials else max(self.samples, key=lambda sample: sample.peak_bytes)
-        has_leader = any(trial.state in ("finished", "stopped") for trial in recorder.trials.values())
+        has_leader = any(trial.has_result for trial in recorder.trials.values())
         num_kept = len(pending) if sweep.keep == "all" else int(not has_leader)  # a new leader replaces the old one
         num_at_once = min(len(pending), concurrency + num_kept)
         runs = [RunDir(self._configs.trial_dir(number)) for number in pending]

@@ -12,11 +12,18 @@ from dataclasses import dataclass
 from raylm.config.search_space import flatten_overrides
 from raylm.config.sweep import LEARNING_RATE_KEY
 from raylm.storage.urls import hide_secrets
-from raylm.tuning.space import OPTIMIZER_KEY, Settings, Space, find_dependencies
+from raylm.tuning.space import (
+    OPTIMIZER_KEY,
+    SEED_KEY,
+    Settings,
+    Space,
+    find_dependencies,
+    read_positive_number,
+    remove_seed,
+)
 from raylm.tuning.trials import Trial, compute_cost, describe_states, find_best, rank_trials
 from raylm.utils.formatting import format_value
 
-SEED_KEY = "run.seed"
 _MAX_ROWS = 10
 _EDGE_MARGIN = 0.1
 """How much of each end of a sampled range counts as its edge, on a log scale. Samples rarely hit the very end."""
@@ -91,7 +98,7 @@ def build_ranking(trials: Collection[Trial], metric: str, mode: str, space: Spac
     """Groups a sweep's trials by their settings, and ranks the groups by their mean over seeds."""
     members: dict[str, list[Trial]] = {}
     for trial in rank_trials(trials, metric, mode):
-        members.setdefault(repr(sorted(_remove_seed(trial.settings).items())), []).append(trial)
+        members.setdefault(repr(sorted(remove_seed(trial.settings).items())), []).append(trial)
     by_cost = sorted(members.values(), key=lambda group: compute_cost(_select_seeds(group) or group, metric, mode))
     groups = [_summarize(group, metric, mode) for group in by_cost]
     leaders: dict[str, TrialGroup] = {}
@@ -123,16 +130,6 @@ def label_settings(settings: Settings, groups: Sequence[TrialGroup]) -> dict[str
     return labels
 
 
-def read_positive_number(settings: Settings, key: str) -> float | None:
-    """Returns a setting's value if it's a positive number (and so fits on a log scale), or else None."""
-    value = settings.get(key)
-    return value if isinstance(value, int | float) and not isinstance(value, bool) and value > 0 else None
-
-
-def _remove_seed(settings: Settings) -> Settings:
-    return {key: value for key, value in flatten_overrides(settings).items() if key != SEED_KEY}
-
-
 def _select_seeds(trials: Sequence[Trial]) -> list[Trial]:
     """Returns the trials to average, one per seed. Uses only finished trials if there are any."""
     scored = [trial for trial in trials if trial.reports and trial.state != "failed"]
@@ -148,7 +145,7 @@ def _summarize(trials: Sequence[Trial], metric: str, mode: str) -> TrialGroup:
     step_times = [trial.last.step_s for trial in seeds if trial.last.step_s is not None]
     sizes = [trial.last.optimizer_bytes for trial in seeds if trial.last.optimizer_bytes is not None]
     return TrialGroup(
-        settings=hide_secrets(_remove_seed(trials[0].settings)),
+        settings=hide_secrets(remove_seed(trials[0].settings)),
         trials=[trial.number for trial in trials],
         states=describe_states([trial.state for trial in trials]),
         values=values,
@@ -175,6 +172,8 @@ def _find_edge(leader: TrialGroup, groups: Sequence[TrialGroup], space: Space) -
     trials count as tried, because they probably diverged."""
     dimensions = space.get(LEARNING_RATE_KEY, ())
     range_keys = {OPTIMIZER_KEY, *find_dependencies(dimensions)}
+    if not any(dimension.has_several_values for dimension in dimensions):  # each combination has had its own walk
+        range_keys = leader.settings.keys() - {LEARNING_RATE_KEY}
     peers = [one for one in groups if all(one.settings.get(key) == leader.settings.get(key) for key in range_keys)]
     rates = {rate for peer in peers if (rate := read_positive_number(peer.settings, LEARNING_RATE_KEY))}
     best_rate = read_positive_number(leader.settings, LEARNING_RATE_KEY)
@@ -200,7 +199,7 @@ def _describe_noise(groups: Sequence[TrialGroup], metric: str) -> list[str]:
             ]
     return [
         "Each result comes from one seed, so close ones may be noise. To check, start a new sweep over the top "
-        f"settings with search=grid, and add {SEED_KEY}: {{choice: [0, 1, 2]}} to its space."
+        "settings with 'seed=[0,1,2]'."
     ]
 
 

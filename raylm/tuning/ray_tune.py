@@ -10,6 +10,7 @@ import secrets
 import shutil
 from contextlib import suppress
 from functools import partial
+from typing import Any
 
 from ray import tune
 from ray.tune.execution.tune_controller import TuneController
@@ -26,8 +27,8 @@ from raylm.tuning.datasets import SweepData
 from raylm.tuning.recorder import TrialRecorder, is_repeated
 from raylm.tuning.resources import trains_in_actor
 from raylm.tuning.results import TUNE_FOLDER
-from raylm.tuning.search import build_searcher, read_suggestion
-from raylm.tuning.space import Settings
+from raylm.tuning.search import build_searcher
+from raylm.tuning.space import Settings, read_suggestion
 from raylm.tuning.trainable import SweepTrial
 from raylm.tuning.trial_configs import TrialConfigs
 from raylm.tuning.trials import TuneResult
@@ -52,7 +53,7 @@ def run_on_tune(
     searcher = ResumingSearcher(recorder)
     numbers = searcher.numbers
     scheduler = build_scheduler(configs)
-    _keep_earlier_decisions(scheduler)
+    _filter_decisions(scheduler)
     watch_trial_errors(scheduler, recorder.note_error)
     experiment = configs.sweep_dir / TUNE_FOLDER / f"tune-{secrets.token_hex(4)}"
     shutil.rmtree(experiment.parent, ignore_errors=True)
@@ -87,21 +88,26 @@ def run_on_tune(
             raise error.__context__ or error from None  # Tune turns a callback's error into text
 
 
-def _keep_earlier_decisions(scheduler: TrialScheduler) -> None:
-    """Lets a scheduler learn from replayed reports, but ignores its decisions about them. They can arrive in a
-    different order than before, which could make it stop a trial that it originally let continue."""
-    decide = scheduler.on_trial_result
-    overruled: set[Trial] = set()  # a scheduler expects no more reports from a trial that it has stopped
+def _filter_decisions(scheduler: TrialScheduler) -> None:
+    """Keeps a scheduler from stopping trials behind their backs.
 
-    def on_trial_result(controller: TuneController, trial: Trial, result: TuneResult) -> str:
-        if trial in overruled or is_repeated(trial, result):
+    A trial is told to stop and then ends by itself, because Tune would kill it while it's writing a checkpoint.
+    Decisions about replayed reports are ignored: these can arrive in a different order than before, which could make
+    the scheduler stop a trial that it originally let continue.
+    """
+    decide = scheduler.on_trial_result
+    stopped: set[Trial] = set()  # a scheduler expects no more reports from a trial that it has stopped
+
+    def on_trial_result(controller: TuneController, trial: Trial, result: dict[str, Any]) -> str:
+        if trial in stopped or is_repeated(trial, result):
             return scheduler.CONTINUE
         decision = decide(controller, trial, result)
-        if "trial" in result:
-            return decision
+        is_new = "trial" in result
         if decision == scheduler.STOP:
-            overruled.add(trial)
-        return scheduler.CONTINUE
+            stopped.add(trial)
+            if is_new:
+                result["trial"].stop_step = result["step"]
+        return decision if is_new and decision != scheduler.STOP else scheduler.CONTINUE
 
     vars(scheduler)["on_trial_result"] = on_trial_result
 
@@ -144,7 +150,7 @@ class ResumingSearcher(Searcher):
             return Searcher.FINISHED
         suggestion = self._searcher.suggest(trial_id)
         if isinstance(suggestion, dict):
-            settings = read_suggestion(suggestion, recorder.configs.config.space)
+            settings = read_suggestion(suggestion, recorder.configs.config.searched_keys)
             if is_new:
                 recorder.add_trial(number, settings)
             if settings == recorder.trials[number].settings:

@@ -22,7 +22,7 @@ from raylm.training.launch.ray_train import free_placement_group
 from raylm.tuning.results import prune_trials
 from raylm.tuning.search import count_trials
 from raylm.tuning.space import Settings, format_settings
-from raylm.tuning.trainable import TrialFailedError
+from raylm.tuning.trainable import TrialDivergedError, TrialFailedError
 from raylm.tuning.trial_configs import TrialConfigs
 from raylm.tuning.trials import Trial, TuneResult, find_best, read_trials, write_trial
 from raylm.utils.display import ProgressLine
@@ -60,7 +60,7 @@ class TrialRecorder(JsonLoggerCallback):
         self.cluster = cluster
         self._fingerprint = fingerprint
         self._retries_failed = retry_failed
-        self._num_trials = count_trials(configs)
+        self._count = count_trials(configs)
         self._num_failures = 0
         self._last_active = time.monotonic()
         self._started = self._last_active - max((trial.sweep_s for trial in self.trials.values()), default=0.0)
@@ -81,8 +81,8 @@ class TrialRecorder(JsonLoggerCallback):
 
     def may_add(self, number: int) -> bool:
         """Returns whether the budget allows a new trial with this number."""
-        has_room = number < self._num_trials if self._num_trials else self._num_failures < _MAX_FAILURES
-        if not has_room and not self._num_trials:
+        has_room = number < self._count.most if self._count else self._num_failures < _MAX_FAILURES
+        if not has_room and not self._count:
             logger.warning("%d consecutive trials failed, so no more will be started", _MAX_FAILURES)
         return has_room and not self._is_over()
 
@@ -93,7 +93,7 @@ class TrialRecorder(JsonLoggerCallback):
             return []
         states = ("unfinished", "failed") if self._retries_failed else ("unfinished",)
         pending = [number for number, trial in self.trials.items() if trial.state in states]
-        pending += sorted(range(self._num_trials or len(self.trials) + concurrency) - self.trials.keys())
+        pending += sorted(range(self._count_trials() or len(self.trials) + concurrency) - self.trials.keys())
         budget = self.configs.config.budget
         return pending[:concurrency] if budget.time_s or budget.tokens else pending
 
@@ -134,7 +134,7 @@ class TrialRecorder(JsonLoggerCallback):
             (run_dir / STOP_FILE).touch()
             return
         if self._retries_failed and stored.state == "failed":
-            stored = Trial(stored.number, stored.settings, reports=stored.reports)
+            stored = Trial(stored.number, stored.settings, reports=stored.reports, stop_step=stored.stop_step)
             self._save(stored)
         if not stored.has_ended and stored.number not in self._running:
             step = RunDir(run_dir).read_saved_step()
@@ -143,15 +143,10 @@ class TrialRecorder(JsonLoggerCallback):
             self._running[stored.number] = RunProgress(run_dir, trial=stored.number)
 
     def log_trial_result(self, iteration: int, trial: TuneTrial, result: dict[str, Any]) -> None:
-        """Stores a new report, and the scheduler's decision to stop the trial."""
-        is_new = "trial" in result
-        stored: Trial = result.pop("trial", self.trials[int(str(trial))])
-        has_report = result["training_iteration"] <= len(stored.reports)
-        if is_new:
-            if result["done"] and has_report and not stored.has_ended:
-                stored.state = "stopped"
-            self._save(stored)
-        if has_report and not is_repeated(trial, result):
+        """Stores a trial that has a new report or has ended."""
+        if "trial" in result:
+            self._save(result.pop("trial"))
+        if not is_repeated(trial, result):
             super().log_trial_result(iteration, trial, result)
 
     def on_trial_complete(self, iteration: int, trials: list[TuneTrial], trial: TuneTrial, **info: object) -> None:
@@ -167,6 +162,8 @@ class TrialRecorder(JsonLoggerCallback):
         if isinstance(cause := getattr(error, "cause", error), TrialFailedError):
             trial.max_failures = 0
             self._reasons[trial] = str(cause)
+            if isinstance(cause, TrialDivergedError):
+                self.trials[int(str(trial))].has_diverged = True
         elif starts_from_zero and (crash := find_first_step_crash({0: cause}, run)):
             trial.max_failures = 0
             self._reasons[trial] = f"{crash} For settings that may help, try this trial with `raylm train`."
@@ -175,9 +172,7 @@ class TrialRecorder(JsonLoggerCallback):
 
     def on_trial_recover(self, iteration: int, trials: list[TuneTrial], trial: TuneTrial, **info: object) -> None:
         """Logs that Tune is restarting a trial."""
-        logger.warning(
-            "trial %d was lost and is resuming from its checkpoint: %s", int(str(trial)), self._explain(trial)
-        )
+        logger.warning("trial %d was lost and is restarting: %s", int(str(trial)), self._explain(trial))
 
     def on_trial_error(self, iteration: int, trials: list[TuneTrial], trial: TuneTrial, **info: object) -> None:
         """Marks a trial as failed, and clears its metrics so that Tune's `get_best_result` can't pick it."""
@@ -196,7 +191,7 @@ class TrialRecorder(JsonLoggerCallback):
     def describe_progress(self) -> ProgressLines:
         """Returns the sweep's progress, and a line for each running trial."""
         trials = list(self.trials.values())
-        label = f"{sum(trial.has_ended for trial in trials)}/{self._num_trials or '?'} trials done"
+        label = f"{sum(trial.has_ended for trial in trials)}/{self._count_trials() or '?'} trials done"
         details = ""
         if best := find_best(trials, self.configs.metric, self.configs.config.mode):
             trial, report = best
@@ -217,8 +212,8 @@ class TrialRecorder(JsonLoggerCallback):
         if budget.tokens and trials:
             num_tokens = sum(trial.last.tokens for trial in trials)
             measurements.append((num_tokens / budget.tokens, max(trial.sweep_s for trial in trials)))
-        if self._num_trials and (ends_s := [trial.sweep_s for trial in trials if trial.has_ended]):
-            measurements.append((len(ends_s) / self._num_trials, max(ends_s)))
+        if self._count and (ends_s := [trial.sweep_s for trial in trials if trial.has_ended]):
+            measurements.append((len(ends_s) / self._count_trials(), max(ends_s)))
         done_ratio = max((ratio for ratio, _ in measurements), default=0.0)
         total_s = min((reached_s / ratio for ratio, reached_s in measurements if ratio), default=0.0)
         return done_ratio, total_s - elapsed_s if total_s > elapsed_s else None
@@ -237,6 +232,10 @@ class TrialRecorder(JsonLoggerCallback):
         trial.sweep_s = time.monotonic() - self._started
         write_trial(self.configs.sweep_dir, trial)
         self.trials[trial.number] = trial
+
+    def _count_trials(self) -> int:
+        """Returns how many trials the sweep is known to have, or 0 if only time or tokens limit it."""
+        return max(self._count.least, len(self.trials)) if self._count else 0
 
     def _is_over(self) -> bool:
         budget = self.configs.config.budget
@@ -265,9 +264,7 @@ class TrialRecorder(JsonLoggerCallback):
         best = stored.find_best_report(self.configs.metric, self.configs.config.mode)
         score = f", best {self.configs.metric} {best.value:.4g} at step {best.step}" if best else ""
         logger.info("trial %d %s%s%s", stored.number, stored.state, score, stored.reason and f": {stored.reason}")
-        # A trial that was just stopped still needs its checkpoint to end its run.
-        idle = [one for one in self.trials.values() if not RunDir(self.configs.trial_dir(one.number)).is_open]
-        prune_trials(self.configs, idle)
+        prune_trials(self.configs, self.trials.values())
 
 
 def is_repeated(trial: TuneTrial, result: TuneResult) -> bool:

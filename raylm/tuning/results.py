@@ -6,15 +6,17 @@ import json
 import logging
 from collections import Counter
 from collections.abc import Collection
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from raylm.config.load import dump_yaml
+from raylm.config.sweep import LEARNING_RATE_KEY
 from raylm.config.train import TrainConfig
-from raylm.errors import CheckpointError, RaylmError
+from raylm.errors import CheckpointError, ConfigError, RaylmError
 from raylm.runs.attempts import read_attempts
-from raylm.runs.checkpoints.layout import find_checkpoint, list_checkpoints, remove_checkpoint
+from raylm.runs.checkpoints.layout import find_checkpoint, find_newest_step, list_checkpoints, remove_checkpoint
 from raylm.runs.progress import watch_export
 from raylm.runs.run_dir import RunDir
 from raylm.storage.files import write_atomically
@@ -23,6 +25,7 @@ from raylm.training.launch.export_task import run_export
 from raylm.training.resolve import make_inputs_absolute
 from raylm.tuning.ranking import Ranking, build_ranking
 from raylm.tuning.report import write_sweep_report
+from raylm.tuning.space import read_positive_number
 from raylm.tuning.trial_configs import TrialConfigs
 from raylm.tuning.trials import Trial, TrialReport, describe_states, find_best, rank_trials
 from raylm.utils.display import ReadableResult, shorten_paths
@@ -38,6 +41,11 @@ BEST_FILE = "best.yaml"
 BEST_LINK = "best"
 RESULTS_FILE = "results.csv"
 TUNE_FOLDER = "ray"
+_FORGETTING = (
+    "The best learning rate is above the default. A higher rate can make a model forget more of what it knew, which "
+    "the validation set doesn't show."
+)
+_GENERAL_TASKS = "tasks=arc_easy,piqa"
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,6 +65,7 @@ class SweepResult(ReadableResult):
         value: The metric in its best report, or in its last one for a `train/` metric.
         step: The step of that report.
         settings: Its hyperparameters, by dotted key.
+        is_above_default: Whether its learning rate is higher than the default, so it may have forgotten more.
         checkpoint: Path of its best checkpoint.
         best_config: Path of best.yaml, a training configuration with its hyperparameters.
         export_dir: Folder of its exported model.
@@ -81,6 +90,7 @@ class SweepResult(ReadableResult):
     value: float | None = None
     step: int | None = None
     settings: dict[str, Any] = field(default_factory=dict)
+    is_above_default: bool = False
     checkpoint: str | None = None
     best_config: str | None = None
     export_dir: str | None = None
@@ -126,6 +136,9 @@ class SweepResult(ReadableResult):
             rows.append(("train it again", f"raylm train {self.best_config}"))
         if self.export_dir:
             rows.append(("serve it", f"raylm serve {self.export_dir}"))
+        if self.export_dir and self.is_above_default:
+            rows.append(("note", _FORGETTING))
+            rows.append(("check it", f"raylm evaluate {self.export_dir} {_GENERAL_TASKS}"))
         if self.interrupted:
             rows.append(("resume it", f"raylm sweep --resume {self.sweep_dir}"))
         return "\n".join([*lines, format_labeled([(label, shorten_paths(text)) for label, text in rows])])
@@ -135,6 +148,9 @@ def finish_sweep(configs: TrialConfigs, trials: Collection[Trial], *, interrupte
     """Writes results.csv, report.html, best.yaml and the link to the best trial, and exports its model."""
     sweep_dir = configs.sweep_dir
     mode = configs.config.mode
+    for trial in trials:
+        if not trial.has_ended:  # it may have been killed between a score and its checkpoint
+            trial.drop_reports_after(find_newest_step(RunDir(configs.trial_dir(trial.number)).checkpoints))
     rows = [_build_row(configs, trial) for trial in rank_trials(trials, configs.metric, mode)]
     text = io.StringIO()
     writer = csv.DictWriter(text, rows[0] if rows else ["trial"], lineterminator="\n")
@@ -157,7 +173,7 @@ def prune_trials(configs: TrialConfigs, trials: Collection[Trial]) -> None:
     as the best, because it may yet fail."""
     if configs.config.keep == "all":
         return
-    completed = [trial for trial in trials if trial.state in ("finished", "stopped")]
+    completed = [trial for trial in trials if trial.has_result]
     for trial in rank_trials(completed, configs.metric, configs.config.mode)[1:]:
         run = RunDir(configs.trial_dir(trial.number))
         for checkpoint in list_checkpoints(run.checkpoints):
@@ -184,6 +200,10 @@ def _add_best(result: SweepResult, configs: TrialConfigs, trial: Trial, report: 
     result = replace(
         result, best=trial.number, value=report.value, step=report.step, settings=trial.settings, best_config=str(path)
     )
+    rate = read_positive_number(trial.settings, LEARNING_RATE_KEY)
+    if rate and config.objective.name != "reward":  # a reward model answers no questions
+        with suppress(ConfigError):  # a user's optimizer has no default
+            result = replace(result, is_above_default=rate > configs.find_default_rate(trial.settings))
     needs_model = configs.config.export_best and not result.interrupted
     try:
         checkpoint = find_checkpoint(best_run.checkpoints, report.step)
@@ -225,7 +245,7 @@ def _build_row(configs: TrialConfigs, trial: Trial) -> dict[str, object]:
         "last_step": trial.last.step or None,
         "tokens": trial.last.tokens,
     }
-    for key in configs.config.space:
+    for key in configs.config.searched_keys:
         value = trial.settings.get(key)
         row[key] = json.dumps(value) if isinstance(value, list | dict | bool) else value
     return {**row, "reason": trial.reason}

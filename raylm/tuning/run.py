@@ -1,5 +1,6 @@
 """Runs a sweep from its configuration to its best model: the driver's side of `raylm.sweep`."""
 
+import itertools
 import logging
 import os
 import tempfile
@@ -21,7 +22,7 @@ from raylm.errors import ConfigError, RaylmError, RunDirError
 from raylm.runs.control import on_first_signal, warn_if_stop_is_short
 from raylm.runs.progress import show_progress
 from raylm.storage.files import write_atomically
-from raylm.storage.locks import lock_file, work_folder
+from raylm.storage.locks import is_locked, lock_file, work_folder
 from raylm.storage.urls import hide_secrets, to_local_path
 from raylm.training.checks.cluster import check_trial_nodes
 from raylm.tuning.resources import count_local_cpus, plan_resources
@@ -29,12 +30,14 @@ from raylm.tuning.results import SweepResult, finish_sweep
 from raylm.tuning.resume import check_functions, check_same_sweep
 from raylm.tuning.trial_configs import Samples, TrialConfigs, read_base
 from raylm.tuning.trials import read_trials
+from raylm.utils.formatting import format_labeled
 
 logger = logging.getLogger(__name__)
 
 SWEEP_FILE = "sweep.yaml"
 MARKER = ".raylm-sweep"
 """Marks a folder as a raylm sweep, since other tools also write a `sweep.yaml`. The driver locks it."""
+_FIRST_OUTPUT = "runs/sweep"
 _DATE = "data.date"
 
 
@@ -43,13 +46,15 @@ class SweepOutline:
     """Result of a dry run.
 
     Attributes:
-        trials: Number of trials; None if it depends on time or tokens.
+        search: How many trials to expect, and how they're chosen.
+        trials: Maximum number of trials; None if it depends on time or tokens.
         first: Settings of the first trials. With search.name=optuna, only the startup trials are sure to match.
     """
 
     sweep_dir: str
     metric: str
     mode: str
+    search: str
     trials: int | None
     first: list[dict[str, Any]]
 
@@ -64,10 +69,11 @@ def outline_sweep(config: SweepConfig, source: str = "") -> SweepOutline:
         RaylmError: The output folder is already in use, or the settings, model or data fail a check.
     """
     logger.info("checking the sweep")
+    config = choose_output(config, resumes=False)
     sweep_dir = _locate_new_sweep(config)
     configs, samples = _check(config, sweep_dir, source)
     from raylm.tuning.datasets import SweepData
-    from raylm.tuning.search import count_trials, preview_trials
+    from raylm.tuning.search import count_trials, describe_search, preview_trials
 
     with (
         _name_file_in_errors(source),
@@ -75,7 +81,15 @@ def outline_sweep(config: SweepConfig, source: str = "") -> SweepOutline:
         tempfile.TemporaryDirectory() as scratch,
     ):
         SweepData(samples, Path(scratch))
-    return SweepOutline(str(sweep_dir), configs.metric, config.mode, count_trials(configs), preview_trials(configs))
+    count = count_trials(configs)
+    return SweepOutline(
+        str(sweep_dir),
+        configs.metric,
+        config.mode,
+        describe_search(configs),
+        count.most if count else None,
+        preview_trials(configs),
+    )
 
 
 def run_sweep(config: SweepConfig, source: str = "", *, always_on_ray: bool = False) -> SweepResult:
@@ -143,6 +157,31 @@ def _check_unused(sweep_dir: Path) -> None:
             "contains another sweep.",
             "Choose another output, or continue it with resume=auto.",
         )
+
+
+def choose_output(config: SweepConfig, *, resumes: bool) -> SweepConfig:
+    """Returns the configuration with a folder for `output=auto`. As with runs, `resume=auto` means the first one.
+
+    Raises:
+        RunDirError: It's unclear which sweep `resume=auto` means.
+    """
+    if config.output != "auto":
+        return config
+    outputs = (_FIRST_OUTPUT if number == 1 else f"{_FIRST_OUTPUT}-{number}" for number in itertools.count(1))
+    if not resumes:
+        return config.replace({"output": next(output for output in outputs if _is_free(Path(output)))})
+    if not _is_free(Path(f"{_FIRST_OUTPUT}-2")):
+        problem = f"could mean {_FIRST_OUTPUT} or a later sweep, such as {_FIRST_OUTPUT}-2."
+        raise RunDirError("resume=auto", problem, "Set output to the one to continue.")
+    return config.replace({"output": _FIRST_OUTPUT})
+
+
+def _is_free(sweep_dir: Path) -> bool:
+    try:
+        _check_unused(sweep_dir)
+    except RunDirError:
+        return False
+    return not is_locked(sweep_dir / MARKER)
 
 
 def has_started(config: SweepConfig) -> bool:
@@ -250,7 +289,9 @@ def _run(
     from raylm.tuning.layout import TrialPlanner, find_trial_machines
     from raylm.tuning.ray_tune import run_on_tune
     from raylm.tuning.recorder import TrialRecorder
+    from raylm.tuning.search import describe_search
 
+    logger.info("%s", format_labeled([("sweep", describe_search(configs))]))
     started = time.monotonic()
     config = configs.config
     runs = [resolved.config for _, resolved in samples]

@@ -1,9 +1,11 @@
-"""The searcher that Ray Tune asks for each trial's settings: a grid, random points, Optuna, or the user's own."""
+"""The searcher that Ray Tune asks for each trial's settings: a walk, a grid, random points, Optuna or the user's."""
 
 import itertools
 import random
+import sys
 import zlib
 from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
 from functools import partial
 
 import optuna
@@ -15,20 +17,43 @@ from ray.tune.search.sample import Domain
 from ray.tune.search.variant_generator import generate_variants
 
 from raylm.cluster.ray_internals import read_tune_arguments
-from raylm.config.base import detach_objects
-from raylm.config.search_space import DimensionConfig, build_distribution, convert_to_builtins
-from raylm.config.sweep import TuneObject
-from raylm.errors import ConfigError
-from raylm.tuning.space import Settings, Space, build_point, find_active_dimension, find_dependencies, sample_point
+from raylm.config.search_space import DimensionConfig, build_distribution
+from raylm.config.sweep import LEARNING_RATE_KEY, SearchConfig, TuneObject
+from raylm.errors import ConfigError, join_names
+from raylm.tuning.space import (
+    Settings,
+    build_point,
+    find_active_dimension,
+    find_base_point,
+    find_dependencies,
+    read_suggestion,
+    sample_point,
+)
 from raylm.tuning.trial_configs import TrialConfigs
 from raylm.tuning.trials import Trial, TuneResult
 from raylm.tuning.tune_objects import copy_tune_object
+from raylm.tuning.walk import FIRST_POWERS, RATE_FACTOR, RateWalk
+from raylm.utils.formatting import format_value
 
 _NUM_PREVIEWED = 8
 
 
-def build_searcher(configs: TrialConfigs, earlier: Mapping[int, Trial]) -> Searcher:
+@dataclass(frozen=True, slots=True)
+class TrialCount:
+    """How many trials a sweep has, unless it runs out of time or tokens. Only a walk doesn't know exactly."""
+
+    least: int
+    most: int
+
+    def __str__(self) -> str:
+        return str(self.most) if self.least == self.most else f"{self.least} to {self.most}"
+
+
+def build_searcher(configs: TrialConfigs, trials: Mapping[int, Trial]) -> Searcher:
     """Returns a new searcher. Built-in searchers begin with the earlier trials' settings.
+
+    Args:
+        trials: The sweep's trials by number, which the caller keeps up to date.
 
     Raises:
         ConfigError: The grid is too large, or a custom searcher doesn't suit the sweep, can't be copied, or wasn't
@@ -38,44 +63,54 @@ def build_searcher(configs: TrialConfigs, earlier: Mapping[int, Trial]) -> Searc
     optuna.logging.set_verbosity(optuna.logging.ERROR)
     if isinstance(config.search, TuneObject):
         return _prepare_user_searcher(config.search, configs)
-    if config.search.name == "optuna":
-        return _ConditionalOptunaSearch(configs, config.search.startup_trials, earlier)
-    rng = random.Random(config.seed)
-    if config.search.name == "random":
-        return _PointSearcher(sample_point(config.space, configs.base_settings, rng) for _ in itertools.count())
-    grid = configs.build_grid()
-    if config.scheduler.name != "none":
-        rng.shuffle(grid)  # if each trial beat the previous one, the scheduler would never stop any
-    return _PointSearcher(grid)
+    if config.search_name == "walk":
+        return RateWalk(configs, trials)
+    rng = random.Random(configs.seed)
+    if config.search_name == "grid":
+        grid = configs.build_grid()
+        if config.scheduler.name != "none":
+            rng.shuffle(grid)  # if each trial beat the previous one, the scheduler would never stop any
+        return _PointSearcher(grid)
+    base = find_base_point(config.space, configs.base_settings)
+    if config.search_name == "optuna":
+        return _ConditionalOptunaSearch(configs, config.search.startup_trials, base, trials)
+    samples = (sample_point(config.space, configs.base_settings, rng) for _ in itertools.count())
+    return _PointSearcher(samples if base is None else itertools.chain([base], samples))
 
 
-def count_trials(configs: TrialConfigs) -> int | None:
+def count_trials(configs: TrialConfigs) -> TrialCount | None:
     """Returns the sweep's number of trials, or None if only time or tokens limit it."""
-    limit = configs.config.budget.trials
-    return len(configs.build_grid()[:limit]) if configs.config.search.name == "grid" else limit
+    config = configs.config
+    limit = config.budget.trials
+    if config.search_name not in ("grid", "walk"):
+        return TrialCount(limit, limit) if limit else None
+    assert isinstance(config.search, SearchConfig)
+    num_points = len(configs.build_grid())
+    max_rates = config.search.max_rates if config.search_name == "walk" else 1
+    most = min(num_points * max_rates, limit or sys.maxsize)
+    return TrialCount(min(num_points * len(FIRST_POWERS), most), most)
+
+
+def describe_search(configs: TrialConfigs) -> str:
+    """Says how many trials to expect, and how they're chosen."""
+    config = configs.config
+    count = count_trials(configs)
+    trials = "trials until the budget is spent" if count is None else f"{count} trial{'s' * (count.most > 1)}"
+    if config.search_name != "walk":
+        return f"{trials} ({config.search_name} search)"
+    starts = dict.fromkeys(format_value(point[LEARNING_RATE_KEY]) for point in configs.build_grid())
+    return f"{trials}, with learning rates a factor of {RATE_FACTOR} apart, starting from {join_names(starts)}"
 
 
 def preview_trials(configs: TrialConfigs) -> list[Settings]:
     """Returns the first trials' settings. Raises ConfigError if the searcher can't be used."""
     searcher = build_searcher(configs, {})
-    count = 1 if isinstance(configs.config.search, TuneObject) else count_trials(configs)
-    suggestions = [searcher.suggest(str(number)) for number in range(_NUM_PREVIEWED)[:count]]
-    return [read_suggestion(one, configs.config.space) for one in suggestions if isinstance(one, dict)]
-
-
-def read_suggestion(suggestion: Mapping[str, object], space: Space, prefix: str = "") -> Settings:
-    """Returns a searcher's suggestion as JSON values by dotted key. Raises ConfigError for keys outside the space."""
-    settings: Settings = {}
-    for name, value in suggestion.items():
-        key = f"{prefix}{name}"
-        if key in space:
-            settings[key] = to_jsonable_python(detach_objects(convert_to_builtins(value)))
-        elif isinstance(value, Mapping):
-            settings |= read_suggestion(value, space, f"{key}.")
-        else:
-            remedy = f"Add it to the space, or use its keys: {', '.join(space)}."
-            raise ConfigError("search", f"suggests {key}, which is not in the space.", remedy)
-    return settings
+    count = count_trials(configs)
+    limit = count.most if count else None
+    if isinstance(configs.config.search, TuneObject):
+        limit = 1
+    suggestions = [searcher.suggest(str(number)) for number in range(_NUM_PREVIEWED)[:limit]]
+    return [read_suggestion(one, configs.config.searched_keys) for one in suggestions if isinstance(one, dict)]
 
 
 class _PointSearcher(Searcher):
@@ -95,11 +130,15 @@ class _PointSearcher(Searcher):
 class _ConditionalOptunaSearch(OptunaSearch):
     """TPE (Bergstra et al., NeurIPS 2011) on a define-by-run space, which is how Optuna supports conditions."""
 
-    def __init__(self, configs: TrialConfigs, startup_trials: int, earlier: Mapping[int, Trial]) -> None:
+    def __init__(
+        self, configs: TrialConfigs, startup_trials: int, base: Settings | None, earlier: Mapping[int, Trial]
+    ) -> None:
         self._build_point = partial(build_point, configs.config.space, configs.base_settings)
         # Replaying earlier points doesn't advance the RNG, so reusing the seed on resume would suggest them again.
-        seed = zlib.crc32(f"{configs.config.seed}:{len(earlier)}".encode())
+        seed = zlib.crc32(f"{configs.seed}:{len(earlier)}".encode())
         points = {number: self._convert_to_parameters(trial.settings) for number, trial in earlier.items()}
+        if base is not None:
+            points.setdefault(0, self._convert_to_parameters(base))
         super().__init__(
             space=lambda trial: {"settings": self._build_point(partial(_choose, trial))},
             metric=configs.metric,

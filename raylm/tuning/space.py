@@ -1,24 +1,29 @@
 """Builds points in a sweep's search space: hyperparameters by dotted key. Dimensions can depend on other settings."""
 
 import random
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import cache
 from typing import Any
 
 from pydantic import JsonValue
+from pydantic_core import to_jsonable_python
 
+from raylm.config.base import detach_objects
 from raylm.config.objective import OBJECTIVES
-from raylm.config.search_space import DimensionConfig, build_distribution
+from raylm.config.search_space import DimensionConfig, build_distribution, convert_to_builtins, flatten_overrides
+from raylm.config.sweep import LEARNING_RATE_KEY
 from raylm.config.trainer import METHODS
 from raylm.errors import ConfigError
 from raylm.models.files.folder import read_hidden_size
-from raylm.optim.learning_rate import suggest_learning_rates
+from raylm.optim.learning_rate import choose_learning_rate, suggest_learning_rates
+from raylm.optim.registry import is_own_optimizer
 from raylm.runs.resolve import resolve_model
 from raylm.utils.formatting import format_value
 
 Settings = dict[str, Any]
 Space = Mapping[str, Sequence[DimensionConfig]]
 OPTIMIZER_KEY = "optimizer.name"
+SEED_KEY = "run.seed"
 _METHOD_KEY = "training.method"
 _OBJECTIVE_KEY = "objective.name"
 _MODEL_KEY = "model.path"
@@ -74,19 +79,30 @@ def find_active_dimension(alternatives: Sequence[DimensionConfig], values: Mappi
             for key, wanted in dimension.when.items()
         ):
             if dimension.suggested:
-                return DimensionConfig(loguniform=_suggest_rates(values), points=dimension.points)
+                return DimensionConfig(
+                    loguniform=suggest_learning_rates(*_describe_run(values)), points=dimension.points
+                )
             return dimension
     return None
 
 
-def _suggest_rates(values: Mapping[str, Any]) -> tuple[float, float]:
-    """Returns the suggested learning rate range. Tolerates an invalid method or objective, which the trial's own
+def find_base_rate(values: Mapping[str, Any]) -> float:
+    """Returns the learning rate that `raylm train` would use with these flat settings.
+
+    Raises:
+        ConfigError: The rate is `auto`, and the optimizer is unknown or the user's own.
+    """
+    return read_positive_number(values, LEARNING_RATE_KEY) or choose_learning_rate(*_describe_run(values))
+
+
+def _describe_run(values: Mapping[str, Any]) -> tuple[str, str, str, int | None]:
+    """Returns the arguments of `choose_learning_rate`. Tolerates an invalid method or objective, which the trial's own
     checks report later."""
     method = str(values.get(_METHOD_KEY))
     objective = str(values.get(_OBJECTIVE_KEY))
     model = values.get(_MODEL_KEY)
     width = _read_width(str(model), values.get("model.revision")) if model else None
-    return suggest_learning_rates(
+    return (
         method if method in METHODS else "full",
         objective if objective in OBJECTIVES else "sft",
         str(values.get(OPTIMIZER_KEY)),
@@ -111,6 +127,21 @@ def sample_point(space: Space, base: Mapping[str, Any], rng: random.Random, *, e
         return _round(dimension, build_distribution(dimension).sample(random_state=rng.getrandbits(64)))
 
     return build_point(space, base, choose)
+
+
+def find_base_point(space: Space, base: Mapping[str, Any]) -> Settings | None:
+    """Returns the point with the base's own values, or None if that's outside the space."""
+    optimizer = str(base.get(OPTIMIZER_KEY))
+    point: Settings = {}
+    for key in sort_keys(space):
+        if dimension := find_active_dimension(space[key], base):
+            value = base.get(key)
+            if key == LEARNING_RATE_KEY and not (dimension.contains(value) or is_own_optimizer(optimizer)):
+                value = find_base_rate(base)
+            if key not in base or not dimension.contains(value):
+                return None
+            point[key] = value
+    return point
 
 
 def build_grid(space: Space, base: Mapping[str, Any]) -> list[Settings]:
@@ -154,6 +185,32 @@ def _round(dimension: DimensionConfig, value: float) -> float | int:
     if not dimension.is_integer:
         value = min(max(float(f"{value:.6g}"), low), high)
     return dimension.quantize(value)
+
+
+def read_suggestion(suggestion: Mapping[str, object], keys: Collection[str], prefix: str = "") -> Settings:
+    """Returns a searcher's suggestion as JSON values by dotted key. Raises ConfigError for keys outside the space."""
+    settings: Settings = {}
+    for name, value in suggestion.items():
+        key = f"{prefix}{name}"
+        if key in keys:
+            settings[key] = to_jsonable_python(detach_objects(convert_to_builtins(value)))
+        elif isinstance(value, Mapping):
+            settings |= read_suggestion(value, keys, f"{key}.")
+        else:
+            remedy = f"Add it to the space, or use its keys: {', '.join(keys)}."
+            raise ConfigError("search", f"suggests {key}, which is not in the space.", remedy)
+    return settings
+
+
+def read_positive_number(settings: Mapping[str, Any], key: str) -> float | None:
+    """Returns a setting's value if it's a positive number (and so fits on a log scale), or else None."""
+    value = settings.get(key)
+    return value if isinstance(value, int | float) and not isinstance(value, bool) and value > 0 else None
+
+
+def remove_seed(settings: Settings) -> Settings:
+    """Returns what a trial has in common with its repeats under other seeds."""
+    return {key: value for key, value in flatten_overrides(settings).items() if key != SEED_KEY}
 
 
 def format_settings(settings: Mapping[str, Any]) -> str:

@@ -1,10 +1,9 @@
-"""A trial's supervisor, where its ranks wait with each report until Tune has decided whether they continue."""
+"""A trial's supervisor, where its ranks wait with each report until the sweep has decided what they do next."""
 
 import threading
 
-from raylm.runs.control import STOP_FILE
 from raylm.runs.run_dir import RunDir
-from raylm.trainer.supervisor import Request, ScoreReport
+from raylm.trainer.supervisor import Decision, ScoreReport
 from raylm.training.supervisor import RunSupervisor
 
 _WAIT_S = 1.0
@@ -12,47 +11,39 @@ _WAIT_S = 1.0
 
 
 class TrialSupervisor(RunSupervisor):
-    """Passes reports to the trainable (trainable.py). Asking for a later report is the decision to continue."""
+    """Passes reports to the trainable (trainable.py), and its decisions back."""
 
     def __init__(self, run: RunDir) -> None:
         super().__init__(run)
         self._changed = threading.Condition()
         self._report: ScoreReport | None = None
-        self._passed_step = 0
+        self._decision: Decision | None = None
         self._has_ended = False
 
-    def report(self, report: ScoreReport) -> Request | None:
+    def report(self, report: ScoreReport) -> Decision | None:
         """See `Supervisor`."""
-
-        def decide() -> Request | None:
-            request = self._find_request()
-            return request if request is Request.STOP or report.step <= self._passed_step else None
-
         with self._changed:
             self._report = report
             self._changed.notify_all()
-            return self._changed.wait_for(decide, _WAIT_S)
+            return self._decision if self._changed.wait_for(lambda: self._is_decided(report), _WAIT_S) else None
 
-    def wait_for_report(self, passed_step: int) -> ScoreReport | None:
-        """Lets the trial continue past a step, and returns its next report. None if there's none yet."""
+    def wait_for_report(self, decision: Decision | None) -> ScoreReport | None:
+        """Answers the trial's previous report, and returns its next one. None if there's none yet."""
 
         def find_report() -> ScoreReport | None:
-            return self._report if self._report and self._report.step > passed_step else None
+            return self._report if self._report and not self._is_decided(self._report) else None
 
         with self._changed:
-            self._passed_step = passed_step
+            self._decision = decision
             self._changed.notify_all()
             self._changed.wait_for(lambda: find_report() or self._has_ended, _WAIT_S)
             return find_report()
-
-    def stop(self) -> None:
-        """Stops the trial at its report, or else after its current step."""
-        with self._changed:
-            (self._run.path / STOP_FILE).touch()
-            self._changed.notify_all()
 
     def end(self) -> None:
         """Tells the trainable that no more reports will come."""
         with self._changed:
             self._has_ended = True
             self._changed.notify_all()
+
+    def _is_decided(self, report: ScoreReport) -> bool:
+        return self._decision is not None and self._decision.report_id == report.id

@@ -1,7 +1,8 @@
 """A trial as a Ray Tune trainable. Each step returns the run's next report.
 
 A trial first replays its stored reports, without training, so the searcher and scheduler of a resumed sweep catch up.
-Then it trains in a thread, which waits at each report until Tune asks for the next or stops the trial (supervisor.py).
+Then it trains in a thread, which waits at each report until Tune asks for the next (supervisor.py). Only a score
+that could win the sweep gets a checkpoint, since writing one can take longer than the steps between two reports.
 It's a class because Tune gives a function trainable no time to release its workers or its GPU.
 """
 
@@ -10,18 +11,21 @@ import os
 import time
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import ExitStack, suppress
-from dataclasses import asdict, replace
+from dataclasses import replace
 from pathlib import Path
 
 from ray.tune import Trainable
 
 from raylm.cluster.connection import WORKER_ENVIRONMENT, quiet_ray
-from raylm.errors import RaylmError, TrainingError
+from raylm.errors import DivergenceError, RaylmError, TrainingError
 from raylm.runs.attempts import read_attempts
+from raylm.runs.checkpoints.layout import find_newest_step
 from raylm.runs.control import REQUESTED, STOP_FILE
-from raylm.runs.run_dir import RunDir
+from raylm.runs.run_dir import MARKER, RunDir
 from raylm.runs.worker_log import set_up_worker_logging
+from raylm.storage.locks import lock_file
 from raylm.trainer.job import Resources, WorkerResult
+from raylm.trainer.supervisor import Decision, ScoreReport
 from raylm.training.attempt import OpenRun, begin_attempt, open_run
 from raylm.training.checks.cluster import check_device
 from raylm.training.launch.failures import describe_failure, find_non_retryable_error, record_failure
@@ -35,17 +39,21 @@ from raylm.tuning.resources import trains_in_actor
 from raylm.tuning.space import Settings
 from raylm.tuning.supervisor import TrialSupervisor
 from raylm.tuning.trial_configs import TrialConfigs
-from raylm.tuning.trials import Trial, TrialReport, read_trial
+from raylm.tuning.trials import Trial, TrialReport, rank_trials, read_trial, read_trials
 from raylm.user_code.imports import forget_imported_files
 
 _LOCK_TIMEOUT_S = 600.0
 """How long to wait for a lost or orphaned process to release a trial's run directory."""
+_SCHEDULER = "the scheduler stopped it"
+_DIVERGED = "it has diverged"
 _TRAINING_THREAD = ThreadPoolExecutor(1, "raylm-trial")
 """One thread for all trials. Each new thread could get another malloc arena, and each arena keeps its memory."""
 
 
 def describe_trial_failure(error: Exception) -> str:
     """Returns an error's message. If it recommends `resume=auto`, adds what to do in a sweep instead."""
+    if isinstance(error, DivergenceError):  # in a search for the learning rate, that's expected
+        return f"it diverged at {error.where}: {error.problem}"
     if isinstance(error, RaylmError) and "resume=" in error.remedy:
         return f"{error} In a sweep, use --resume --retry-failed instead, or start a new one to change a setting."
     return describe_failure(error)
@@ -53,6 +61,10 @@ def describe_trial_failure(error: Exception) -> str:
 
 class TrialFailedError(Exception):
     """A trial failure that a restart wouldn't fix."""
+
+
+class TrialDivergedError(TrialFailedError):
+    """A trial's loss or metric became NaN or infinite."""
 
 
 class SweepTrial(Trainable):
@@ -79,13 +91,14 @@ class SweepTrial(Trainable):
         run_dir = self._configs.trial_dir(int(self.trial_name))
         if self._trial is None:
             self.cleanup()
-            self._trial = read_trial(run_dir)
+            self._trial = _read_where_it_resumes(run_dir)
         trial = self._trial
         if trial.state == "failed":
             raise TrialFailedError(trial.reason)
         result: dict[str, object] = {"run_dir": str(run_dir)}
         if self.iteration >= len(trial.reports):
             result["trial"] = trial
+            trial.stop_step = read_trial(run_dir).stop_step
             if self._running or not (run_dir / STOP_FILE).exists():
                 self._train_to_report(trial, run_dir)
         unsent = trial.reports[self.iteration :]
@@ -101,11 +114,12 @@ class SweepTrial(Trainable):
                 self._running.advance()
         except Exception as error:  # either way, Tune replaces the actor, whose GPU may be in a bad state
             if find_non_retryable_error([error]):
-                raise TrialFailedError(describe_trial_failure(error)) from error
+                kind = TrialDivergedError if isinstance(error, DivergenceError) else TrialFailedError
+                raise kind(describe_trial_failure(error)) from error
             raise
 
     def save_checkpoint(self, checkpoint_dir: str) -> None:
-        """Stops training when a scheduler pauses the trial. The checkpoint is already in its run directory."""
+        """Stops training when a scheduler pauses the trial, with a checkpoint in its run directory."""
         self.cleanup()
 
     def load_checkpoint(self, checkpoint: object) -> None:
@@ -128,6 +142,15 @@ class SweepTrial(Trainable):
             release_freed_memory()
 
 
+def _read_where_it_resumes(run_dir: Path) -> Trial:
+    """Reads a trial. If it's unfinished, drops the reports after its last checkpoint, which it will make again."""
+    trial = read_trial(run_dir)
+    if trial.reports and not trial.has_ended:
+        with lock_file(run_dir / MARKER, wait_s=_LOCK_TIMEOUT_S):  # a lost process may still be saving
+            trial.drop_reports_after(find_newest_step(RunDir(run_dir).checkpoints))
+    return trial
+
+
 class RunningTrial:
     """A trial's training run, which starts when the object is created."""
 
@@ -135,6 +158,9 @@ class RunningTrial:
         self, trial: Trial, configs: TrialConfigs, data: SweepData, resources: Resources, machines: Machines
     ) -> None:
         self._trial = trial
+        self._configs = configs
+        self._report: ScoreReport | None = None
+        """The report at which the ranks are waiting."""
         self._has_ended = False
         self._stack = ExitStack()
         resume = "auto" if read_attempts(configs.trial_dir(trial.number)) else None
@@ -169,28 +195,28 @@ class RunningTrial:
         self._supervisor.end()
 
     def advance(self) -> None:
-        """Trains until the next report or the end of the run, and updates the trial. Re-raises training errors."""
-        started = time.monotonic()
+        """Trains until the trial has one more report or the run ends, and updates the trial. Re-raises training errors.
+
+        The last report is held back until the run has ended, so that its checkpoint is complete, and a scheduler can't
+        stop a finished trial.
+        """
         trial = self._trial
-        metric = self._job.config.checkpoint.metric
-        report = None
-        result = None
-        while report is None and result is None:
-            report = self._supervisor.wait_for_report(trial.last.step)
-            if report is None and self._has_ended:
-                result = self._training.result()
-                report = result.last_report
-        if report and report.step > trial.last.step:
+        metric = self._configs.metric
+        num_reports = len(trial.reports)
+        started = time.monotonic()
+        while report := self._continue():
             if not math.isfinite(report.value):
-                raise TrainingError(f"step {report.step}", f"{metric} is {report.value}.")
-            finite = {name: number for name, number in report.metrics.items() if math.isfinite(number)}
-            stored = TrialReport(
-                **asdict(replace(report, metrics=finite)),
-                tokens=round(report.step * self._data.tokens_per_step),
-                time_this_iter_s=time.monotonic() - started,
-            )
-            trial.reports.append(stored)
-        if result and result.stopped != REQUESTED:
+                raise DivergenceError(f"step {report.step}", f"{metric} is {report.value}.")
+            trial.drop_reports_after(report.after_step)
+            if report.step > trial.last.step:
+                trial.reports.append(self._convert(report, time.monotonic() - started))
+                started = time.monotonic()
+            if len(trial.reports) > num_reports and not report.is_last:
+                return
+        result = self._training.result()
+        if result.stopped == _SCHEDULER:
+            trial.state = "stopped"
+        elif result.stopped != REQUESTED:
             if not trial.reports:
                 raise TrainingError(f"step {result.steps}", f"the trial ended before it reported {metric}.")
             trial.state = "finished"
@@ -200,6 +226,55 @@ class RunningTrial:
         """Stops training at its report, or else after its current step, and ends the supervisor."""
         with self._stack:
             if not self._training.done():
-                self._supervisor.stop()
+                stop_file = self._job.run_dir.path / STOP_FILE
+                stop_file.touch()
+                while self._continue():
+                    pass
                 wait([self._training])
-                (self._job.run_dir.path / STOP_FILE).unlink(missing_ok=True)
+                stop_file.unlink(missing_ok=True)
+
+    def _continue(self) -> ScoreReport | None:
+        """Answers the waiting report, and returns the next one. None if the run has ended."""
+        decision = self._decide(self._report) if self._report else None
+        while True:
+            has_ended = self._has_ended
+            self._report = self._supervisor.wait_for_report(decision)
+            if self._report or has_ended:
+                return self._report
+
+    def _decide(self, report: ScoreReport) -> Decision:
+        stop_step = self._trial.stop_step
+        if not math.isfinite(report.value):
+            return Decision(report.id, saves=False, stop_reason=_DIVERGED)
+        if report.is_last:
+            return Decision(report.id, self._should_keep(report.step, is_last=True))
+        if stop_step is not None and report.step >= stop_step:
+            return Decision(report.id, self._should_keep(report.step, is_last=True), _SCHEDULER)
+        if (self._job.run_dir.path / STOP_FILE).exists():
+            return Decision(report.id, saves=True, stop_reason=REQUESTED)
+        return Decision(report.id, self._should_keep(report.step, is_last=False))
+
+    def _should_keep(self, step: int, *, is_last: bool) -> bool:
+        """Returns whether a reported step needs a checkpoint: if it would win the sweep, should the unfinished trials
+        all fail. With `keep=all`, a trial keeps its best and last steps in any case."""
+        sweep = self._configs.config
+        metric = self._configs.metric
+        trial = replace(self._trial, state="finished")
+        best = trial.find_best_report(metric, sweep.mode)
+        is_best = best is not None and best.step == step
+        if sweep.keep == "all":
+            return is_best or is_last
+        rivals = [other for other in read_trials(self._configs.sweep_dir).values() if other.has_result]
+        return is_best and rank_trials([trial, *rivals], metric, sweep.mode)[0] is trial
+
+    def _convert(self, report: ScoreReport, seconds: float) -> TrialReport:
+        return TrialReport(
+            report.step,
+            report.value,
+            report.progress,
+            tokens=round(report.step * self._data.tokens_per_step),
+            time_this_iter_s=seconds,
+            metrics={name: number for name, number in report.metrics.items() if math.isfinite(number)},
+            step_s=report.step_s,
+            optimizer_bytes=report.optimizer_bytes,
+        )

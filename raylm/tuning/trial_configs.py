@@ -15,22 +15,32 @@ from raylm.cluster.connection import would_start_ray
 from raylm.cluster.ray_jobs import make_job_paths_relative
 from raylm.config.base import Mark, attach_objects, flatten_settings, read_scalars
 from raylm.config.load import check_key, load_config, read_yaml
+from raylm.config.metrics import TASK_SCORE
 from raylm.config.migration import refuse_other_tool
 from raylm.config.names import map_marked
 from raylm.config.placement import WORKER_PLACEMENT_KEYS
 from raylm.config.search_space import flatten_overrides
-from raylm.config.sweep import SweepConfig
+from raylm.config.sweep import LEARNING_RATE_KEY, SweepConfig
 from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError, RaylmError, suggest_name
 from raylm.optim.checks import check_optimizer_use
-from raylm.optim.registry import OPTIMIZERS
+from raylm.optim.registry import OPTIMIZERS, is_own_optimizer
 from raylm.runs.attempts import read_attempts
 from raylm.runs.trackers.uploader import check_trackers
 from raylm.runs.untrusted import check_locations
 from raylm.storage.absolute_paths import make_path_absolute
 from raylm.training.resolve import ResolvedRun, resolve, resolve_with_tokenizer
 from raylm.tuning.resources import count_local_cpus
-from raylm.tuning.space import OPTIMIZER_KEY, Settings, build_grid, format_settings, sample_point
+from raylm.tuning.space import (
+    OPTIMIZER_KEY,
+    SEED_KEY,
+    Settings,
+    build_grid,
+    find_base_rate,
+    format_settings,
+    read_positive_number,
+    sample_point,
+)
 from raylm.tuning.trials import locate_trial, read_trials
 
 logger = logging.getLogger(__name__)
@@ -96,13 +106,18 @@ class TrialConfigs:
             for attempt in read_attempts(self.trial_dir(number)):
                 self._commits |= attempt.commits
         self._check_keys()
+        self._set = self.config.set
+        if self._lacks_validation_set():
+            self._set = self._set | {"data.eval_ratio": "auto"}
         first_config = self._build_first_config()
         self.base_settings = {
             key: value for key, value in flatten_settings(first_config).items() if key not in self.config.space
         }
         """Flat settings of the base and `set`. They apply if the space gives a setting no value."""
         with suppress(ConfigError):  # the base may be invalid until the space fills in its settings
-            self.base_settings = flatten_settings(load_config(TrainConfig, self._base, self.config.set))
+            self.base_settings = flatten_settings(load_config(TrainConfig, self._base, self._set))
+        self.seed: int = self.base_settings.get(SEED_KEY, 0)
+        """Seed for the search."""
         self.metric = self.config.metric or ("eval/loss" if first_config.data.has_evaluation else "train/loss")
         """Metric by which trials are compared."""
         _check_metric(self.metric, first_config)
@@ -113,7 +128,9 @@ class TrialConfigs:
             for key in keys:
                 check_key(TrainConfig, key, where)
                 if key in MANAGED_SETTINGS and where in ("set", "space"):
-                    raise ConfigError(f"{where}.{key}", "is set by the sweep.", "Remove it.")
+                    raise ConfigError(
+                        f"{where}.{key}", "is set by the sweep.", "Remove it, or pass a training config as base=FILE."
+                    )
                 if key == "checkpoint.keep_last" and where in ("set", "space") and str(config.set.get(key)) != "1":
                     raise ConfigError(f"{where}.{key}", "is always 1 in a sweep.", "Remove it.")
         for key in config.space.keys() & config.set.keys():
@@ -133,11 +150,21 @@ class TrialConfigs:
                             where, f"{name} is never {value!r}.", suggest_name(str(value), set(optimizers))
                         )
 
+    def _lacks_validation_set(self) -> bool:
+        """Returns whether the sweep has to hold out rows, because its metric needs some and the user has named none."""
+        given = self._base | self.config.set | self.config.space
+        if given.get("data.eval") or given.get("data.eval_ratio") is not None:
+            return False
+        if given.get("objective.name") == "online_distill" and not given.get("rollout.rewards"):
+            return False  # it would have nothing to score the rows with
+        metric = self.config.metric or "eval/loss"
+        return metric.startswith("eval/") and not TASK_SCORE.fullmatch(metric)
+
     def _build_first_config(self) -> TrainConfig:
         """Returns the config for one sampled point. Evaluates `when` conditions against the raw base, which may not be
         a valid config without the space's settings."""
         base = {OPTIMIZER_KEY: "adamw", **self._base, **self.config.set}
-        return self.merge(sample_point(self.config.space, base, random.Random(self.config.seed), edges=True))
+        return self.merge(sample_point(self.config.space, base, random.Random(0), edges=True))
 
     def merge(self, settings: Mapping[str, Any]) -> TrainConfig:
         """Applies `set` and then `settings` to the base. Unlike `build`, adds none of the sweep's managed settings.
@@ -147,10 +174,10 @@ class TrialConfigs:
                 settings of a trial.
         """
         try:
-            return load_config(TrainConfig, self._base, {**self.config.set, **settings})
+            return load_config(TrainConfig, self._base, {**self._set, **settings})
         except ConfigError as error:
             where = f"trial with {format_settings(settings)}"
-            for source, overrides in (("set", self.config.set), (self._base_name, {})):
+            for source, overrides in (("set", self._set), (self._base_name, {})):
                 try:
                     load_config(TrainConfig, self._base, overrides)
                 except ConfigError as other:
@@ -186,7 +213,6 @@ class TrialConfigs:
             "run.storage_path": None,
             "run.overwrite": False,
             "export.enabled": False,
-            "checkpoint.asynchronous": False,  # a reported checkpoint must be complete
             "checkpoint.keep_last": 1,
             "checkpoint.keep_best": True,
             "checkpoint.metric": self.metric,
@@ -206,7 +232,7 @@ class TrialConfigs:
         if resources.gpus_per_worker is not None:
             managed["cluster.use_gpu"] = resources.gpus_per_worker > 0
         try:
-            return load_config(TrainConfig, self._base, {**self.config.set, **settings, **managed})
+            return load_config(TrainConfig, self._base, {**self._set, **settings, **managed})
         except ConfigError as error:  # `merge` has checked the other settings
             raise ConfigError(
                 f"trial with {format_settings(settings)}, resources", error.problem, error.remedy
@@ -238,8 +264,32 @@ class TrialConfigs:
         return {**ranking, "checkpoint.keep_best": True, "export.which": "best"}
 
     def build_grid(self) -> list[Settings]:
-        """Returns all points of a grid search, in order."""
-        return build_grid(self.config.space, self.base_settings)
+        """Returns all points of a grid search in order, or the points that a walk starts from."""
+        points = build_grid(self.config.space, self.base_settings)
+        if self.config.search_name == "walk":
+            for point in points:
+                start = read_positive_number(point, LEARNING_RATE_KEY)
+                point[LEARNING_RATE_KEY] = start or self.find_default_rate(point)
+        return points
+
+    def find_default_rate(self, settings: Settings) -> float:
+        """Returns the learning rate that a trial would have if the sweep didn't search it.
+
+        A rate suits only one optimizer. So if several are compared, the base's rate is for the user's own optimizers,
+        or else for the base's optimizer, and the others get their defaults.
+
+        Raises:
+            ConfigError: The optimizer is the user's own, and the base has no rate.
+        """
+        values = self.base_settings | settings
+        optimizer = values.get(OPTIMIZER_KEY)
+        compared = [name for one in self.config.space.get(OPTIMIZER_KEY, ()) for name in one.choice or ()]
+        if any(is_own_optimizer(str(name)) for name in compared):
+            has_base_rate = is_own_optimizer(str(optimizer))
+        else:
+            has_base_rate = optimizer == self.base_settings.get(OPTIMIZER_KEY, "adamw")
+        base_rate = self.base_settings.get(LEARNING_RATE_KEY) if has_base_rate else None
+        return find_base_rate(values | {LEARNING_RATE_KEY: base_rate})
 
     def check(self) -> Samples:
         """Runs every check that's possible before Ray starts.
@@ -251,10 +301,10 @@ class TrialConfigs:
         Raises:
             RaylmError: A check fails.
         """
-        if self.config.search.name == "grid":
+        if self.config.search_name in ("grid", "walk"):
             points = self.build_grid()
         else:
-            rng = random.Random(self.config.seed)
+            rng = random.Random(self.seed)
             drawn = [sample_point(self.config.space, self.base_settings, rng, edges=True) for _ in range(NUM_SAMPLES)]
             points = list({repr(point): point for point in drawn}.values())
         for key in self.config.space:
@@ -264,7 +314,8 @@ class TrialConfigs:
                 logger.warning(
                     "space.%s can change what %s measures. Rank trials by accuracy instead", key, self.metric
                 )
-        if not any(points):
+        space = self.config.space.keys()
+        if space and all(space.isdisjoint(point) for point in points):
             raise ConfigError(
                 "space", "no `when` condition is ever met: all trials would equal the base.", "Correct the conditions."
             )

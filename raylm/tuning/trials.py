@@ -1,7 +1,8 @@
 """A sweep's state: its trials' run directories, each with a trial.json that holds its settings and reports.
 
-Only the driver writes these files, and it writes a report before training continues, so a killed sweep repeats no
-reported step. `Tuner.restore` would repeat everything since Tune's last snapshot.
+Only the driver writes these files, and it writes a report before training continues. A report isn't a checkpoint, so a
+trial that's killed repeats the steps and reports since its last one. But a trial only ends once all its checkpoints are
+complete, so the best trial that has ended always has its weights.
 """
 
 import math
@@ -15,11 +16,12 @@ from typing import Literal
 from pydantic import TypeAdapter, ValidationError
 
 from raylm.config.metrics import is_batch_metric
+from raylm.config.sweep import LEARNING_RATE_KEY
 from raylm.errors import RunDirError
 from raylm.runs.attempts import FORMAT, OTHER_FORMAT_PROBLEM, OTHER_FORMAT_REMEDY
 from raylm.runs.run_dir import CONFIG_FILE, MARKER
 from raylm.storage.files import write_atomically
-from raylm.tuning.space import Settings
+from raylm.tuning.space import Settings, read_positive_number
 
 TRIAL_FILE = "trial.json"
 TrialState = Literal["unfinished", "finished", "stopped", "failed"]
@@ -37,7 +39,7 @@ class TrialReport:
         tokens: Tokens trained on so far, estimated from the average step.
         time_this_iter_s: Seconds since the previous report. Tune adds them up to `time_total_s`.
         step_s: Median seconds per training step so far.
-        optimizer_bytes: See `CheckpointMeta`.
+        optimizer_bytes: See `ScoreReport`.
     """
 
     step: int
@@ -62,6 +64,8 @@ class Trial:
     Attributes:
         state: `stopped` means stopped by the scheduler.
         reason: Why it failed or ended early.
+        has_diverged: Whether it failed with a NaN or infinite loss.
+        stop_step: The step at which the scheduler has told it to stop.
         fingerprint: Digests of the sweep's inputs, such as its training and validation rows.
         working_dir: Where the sweep was started, for relative paths.
         sweep_s: The sweep's total running time when the file was written.
@@ -72,6 +76,8 @@ class Trial:
     state: TrialState = "unfinished"
     reason: str = ""
     reports: list[TrialReport] = field(default_factory=list)
+    has_diverged: bool = False
+    stop_step: int | None = None
     fingerprint: dict[str, str] = field(default_factory=dict)
     working_dir: str = "."
     sweep_s: float = 0.0
@@ -81,6 +87,11 @@ class Trial:
     def has_ended(self) -> bool:
         """Whether the trial has finished, been stopped by the scheduler, or failed."""
         return self.state != "unfinished"
+
+    @property
+    def has_result(self) -> bool:
+        """Whether its score is final. An unfinished trial may still fail."""
+        return self.state in ("finished", "stopped")
 
     @property
     def last(self) -> TrialReport:
@@ -95,6 +106,10 @@ class Trial:
         if is_batch_metric(metric):
             return self.last
         return min(self.reports, key=lambda report: _SIGNS[mode] * report.value)
+
+    def drop_reports_after(self, step: int) -> None:
+        """Forgets the reports for steps that have to be trained again."""
+        self.reports = [report for report in self.reports if report.step <= step]
 
 
 _TRIAL = TypeAdapter(Trial)
@@ -141,8 +156,14 @@ def read_trials(sweep_dir: Path) -> dict[int, Trial]:
 
 
 def rank_trials(trials: Iterable[Trial], metric: str, mode: str) -> list[Trial]:
-    """Returns the trials, best first. Failed trials and trials without a report come last."""
-    return sorted(trials, key=lambda trial: (compute_cost([trial], metric, mode), trial.number))
+    """Returns the trials, best first. Failed trials and trials without a report come last, and a tie goes to the lower
+    learning rate."""
+
+    def sort_key(trial: Trial) -> tuple[tuple[bool, float], float, int]:
+        rate = read_positive_number(trial.settings, LEARNING_RATE_KEY) or math.inf
+        return compute_cost([trial], metric, mode), rate, trial.number
+
+    return sorted(trials, key=sort_key)
 
 
 def find_best(trials: Iterable[Trial], metric: str, mode: str) -> tuple[Trial, TrialReport] | None:

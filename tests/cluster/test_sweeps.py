@@ -8,6 +8,7 @@ import pytest
 
 from raylm.runs.attempts import read_attempts
 from raylm.runs.metrics import read_metrics
+from raylm.runs.run_dir import RunDir
 from raylm.tuning.trials import read_trials
 from tests.cluster.hosts import Hosts
 from tests.cluster.support import NO_DASHBOARD, share_inputs
@@ -41,13 +42,13 @@ def test_a_trial_with_streamed_data_resumes_on_another_node(hosts: Callable[...,
     driver = three.start("h1", "raylm", "sweep", "/mnt/sweep.yaml", "output=/mnt/sweep", "max_concurrent_trials=1")
     folder = three.shared / "sweep"
     run = folder / "trials/0000"
-    wait_until(lambda: driver.poll() is not None or len(read_metrics(run)) > 52, "it has reported", timeout_s=600)
+    wait_until(lambda: driver.poll() is not None or RunDir(run).read_saved_step(), "it has saved", timeout_s=600)
     assert driver.poll() is None, driver.communicate()[0]
     [host] = run.glob("hosts/*.json")
     three.power_off(host.stem)
     output, _ = driver.communicate(timeout=600)
     assert [trial.state for trial in read_trials(folder).values()] == ["finished", "finished"], output
-    assert "trial 0 was lost and is resuming from its checkpoint" in output
+    assert "trial 0 was lost and is restarting" in output
     assert read_attempts(run)[1].first_step >= 50
     assert [line["step"] for line in read_metrics(run) if "train/loss" in line] == list(range(1, 401))
     assert (folder / "best/export/model.safetensors").is_file()

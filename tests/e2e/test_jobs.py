@@ -230,7 +230,9 @@ def test_a_plain_trainer_learns_from_raylms_tokens(submit: Submit, tiny_model_di
 
 def test_sweep_optimizers_runs_as_a_job(submit: Submit, tiny_model_dir: Path, tmp_path: Path) -> None:
     folder = tmp_path / "sweep"
-    job = submit("python", "jobs/sweep_optimizers.py", f"--model={tiny_model_dir}", f"--output={folder}")
+    job = submit(
+        "python", "jobs/sweep_optimizers.py", f"--model={tiny_model_dir}", f"--output={folder}", "--max-rates=3"
+    )
     assert job.returncode == 0, job.stdout[-4000:]
     trials = list(csv.DictReader((folder / "results.csv").read_text().splitlines()))
     assert Counter(trial["optimizer.name"] for trial in trials) == {

@@ -63,7 +63,7 @@ def _kill_only_the_driver(driver: subprocess.Popen[str]) -> None:
 
 
 def test_a_killed_sweep_goes_on_as_one(sweep_file: Callable[..., Path], tmp_path: Path) -> None:
-    """Ended trials do not run again, and others continue from their checkpoints. The sweep's
+    """Ended trials do not run again, and others go back to their last checkpoints. The sweep's
     paths are relative, and it is resumed from another folder."""
     space = {"optimizer.learning_rate": {"loguniform": [1e-4, 1e-2]}, "optimizer.max_grad_norm": {"choice": [1.0, 1e9]}}
     file = sweep_file(
@@ -95,9 +95,11 @@ def test_a_killed_sweep_goes_on_as_one(sweep_file: Callable[..., Path], tmp_path
     assert len({json.dumps(trial.settings) for trial in after.values()}) == len(after)
     for number, trial in before.items():
         assert after[number].settings == trial.settings
-        assert after[number].reports[: len(trial.reports)] == trial.reports
+        assert [report.value for report in after[number].reports[: len(trial.reports)]] == [
+            report.value for report in trial.reports
+        ]
     assert len(read_attempts(folder / "trials/0000")) == 1
-    assert all(read_attempts(folder / f"trials/000{number}")[1].first_step >= 30 for number in (1, 2))
+    assert all(len(read_attempts(folder / f"trials/000{number}")) > 1 for number in (1, 2))
     for trial in (after[0], after[1], after[2]):
         assert [report.step for report in trial.reports] == [30, 60, 90, 120]
         steps = [

@@ -36,7 +36,7 @@ def test_the_limit_of_a_cgroup_counts(group: str, tmp_path: Path, monkeypatch: p
 
 
 def test_ranks_add_up_per_node_and_agree(pool: Ranks) -> None:
-    assert pool.run(2, _try_nodes) == [[True, False, True, False]] * 2
+    assert pool.run(2, _try_nodes) == [[True, False, True, False, True, False]] * 2
 
 
 def _try_nodes(rank: int, world_size: int) -> list[bool]:
@@ -45,6 +45,8 @@ def _try_nodes(rank: int, world_size: int) -> list[bool]:
         memory = RankMemory(nodes[rank], 250, 1000)
         with mock.patch("raylm.trainer.host_memory.measure_rank_memory", return_value=memory):
             answers.append(fits_in_host_memory(sizes[rank], world_size=world_size))
+    with mock.patch("raylm.trainer.host_memory.measure_rank_memory", return_value=RankMemory("a", 250, 1000)):
+        answers += [fits_in_host_memory(size, world_size=world_size, host_share=0.25) for size in (25, 26)]
     return answers
 
 

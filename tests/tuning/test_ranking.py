@@ -60,7 +60,7 @@ def test_with_one_optimizer_the_top_ten_are_shown(mode: str) -> None:
     ranking = rank(make_trials([({"lora.rank": size}, 20 - size) for size in range(12)], mode), mode)
     assert [row.trials for row in ranking.rows] == [[number] for number in range(11, 1, -1)]
     assert len(ranking.groups) == 12
-    assert SEED in ranking.notes[0]
+    assert "seed=[" in ranking.notes[0]
 
 
 @pytest.mark.parametrize("state", ["unfinished", "stopped"])

@@ -13,6 +13,7 @@ from ray.tune.search import Searcher
 from raylm.trainer.job import Resources
 from raylm.tuning.ray_tune import ResumingSearcher, run_on_tune
 from raylm.tuning.recorder import TrialRecorder
+from raylm.tuning.trials import Trial
 from tests.tuning.support import RATE, SIGNS, make_recorder, make_reports, make_trial_configs, make_tune_trial
 
 
@@ -74,9 +75,11 @@ def test_a_scheduler_sees_each_report_once_and_decides_only_on_new_ones(tmp_path
     resumed = make_tune_trial(0)
     restarted = make_tune_trial(1)
     restarted.update_last_result({"step": 1, "training_iteration": 1})
-    results = [{"step": 1}, {"step": 2, "trial": "updated"}]
-    assert [scheduler.on_trial_result(None, resumed, result) for result in results] == ["CONTINUE", "CONTINUE"]
-    assert [scheduler.on_trial_result(None, restarted, result) for result in results] == ["CONTINUE", "STOP"]
+    for trial, stop_step in ((resumed, None), (restarted, 2)):
+        stored = Trial(0, {})
+        results = [{"step": 1}, {"step": 2, "trial": stored}, {"step": 3, "trial": stored}]
+        assert {scheduler.on_trial_result(None, trial, result) for result in results} == {"CONTINUE"}
+        assert stored.stop_step == stop_step
     assert seen == [("0", 1), ("1", 2)]
 
 

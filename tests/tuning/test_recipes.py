@@ -17,7 +17,7 @@ pytestmark = pytest.mark.integration
 
 ROOT = Path(__file__).parents[2]
 RECIPES = sorted((ROOT / "tune").glob("*.yaml"))
-TRIALS = {"dpo": 9, "grpo": 6, "learning_curve": 9, "lisa": 9, "lora": 12, "optimizers": 92}
+TRIALS = {"dpo": 9, "grpo": 6, "learning_curve": 9, "lisa": 9, "lora": 12, "optimizers": 138}
 
 
 DATA = {"optimizers": "words_answers", "dpo": "brief", "grpo": "words"}
@@ -46,7 +46,7 @@ def test_every_recipe_passes_the_dry_run(
     assert not (tmp_path / "sweep").exists()
 
 
-def test_the_optimizer_recipe_covers_all_optimizers_with_their_suggested_ranges(
+def test_the_optimizer_recipe_covers_all_optimizers_and_starts_in_their_suggested_ranges(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.chdir(ROOT)

@@ -19,7 +19,7 @@ from raylm.runs.events import (
 )
 from raylm.tuning.datasets import SweepData
 from raylm.tuning.recorder import TrialRecorder
-from raylm.tuning.trainable import TrialFailedError, describe_trial_failure
+from raylm.tuning.trainable import TrialDivergedError, TrialFailedError, describe_trial_failure
 from raylm.tuning.trials import Trial, TrialState, read_trials, write_trial
 from tests.support.conversations import PAIRS, WriteDataset
 from tests.trainer.support import make_attempt
@@ -133,20 +133,15 @@ def test_the_time_left_goes_by_the_limit_that_comes_first(
     assert (summary.done_ratio, summary.remaining_s) == pytest.approx((done_ratio, remaining_s), rel=0.1)
 
 
-@pytest.mark.parametrize(
-    ("state", "done", "expected"),
-    [("unfinished", False, "unfinished"), ("unfinished", True, "stopped"), ("finished", True, "finished")],
-)
-def test_a_report_is_stored_once_with_all_that_a_resume_needs(
-    state: TrialState, done: bool, expected: str, tmp_path: Path
-) -> None:
+@pytest.mark.parametrize(("state", "done"), [("unfinished", False), ("unfinished", True), ("finished", True)])
+def test_a_report_is_stored_once_with_all_that_a_resume_needs(state: TrialState, done: bool, tmp_path: Path) -> None:
     write_trial(tmp_path, Trial(0, {}, sweep_s=900))
     recorder = make_recorder(make_trial_configs(tmp_path), {"rows": "digest"})
     trial = start(recorder, 0)
     for _ in range(2):
         report(recorder, trial, Trial(0, {}, state, reports=make_reports([2])), done=done)
     stored = read_trials(tmp_path)[0]
-    assert (stored.state, stored.reports) == (expected, make_reports([2]))
+    assert (stored.state, stored.reports) == (state, make_reports([2]))
     assert (stored.fingerprint, stored.working_dir) == ({"rows": "digest"}, str(Path.cwd()))
     assert stored.sweep_s >= 900
     assert json.loads((tmp_path / "trials/0000/result.json").read_text())["eval/loss"] == 2
@@ -155,7 +150,7 @@ def test_a_report_is_stored_once_with_all_that_a_resume_needs(
 def test_a_trial_that_ends_without_a_new_report_can_be_resumed(tmp_path: Path) -> None:
     recorder = make_recorder(make_trial_configs(tmp_path))
     recorder.add_trial(0, {})
-    recorder.log_trial_result(0, start(recorder, 0), {"trial": Trial(0, {}), "training_iteration": 1, "done": True})
+    recorder.log_trial_result(0, start(recorder, 0), {"trial": Trial(0, {}), "step": 0, "done": True})
     assert read_trials(tmp_path)[0].state == "unfinished"
 
 
@@ -195,7 +190,9 @@ def test_a_sweep_gives_up_if_no_trial_starts_in_time(tmp_path: Path) -> None:
     assert caught.value.where == "resources"
 
 
-@pytest.mark.parametrize(("error", "restarts"), [(TrialFailedError("diverged"), 0), (ActorDiedError(), 3)])
+@pytest.mark.parametrize(
+    ("error", "restarts"), [(TrialFailedError("no memory"), 0), (TrialDivergedError("nan"), 0), (ActorDiedError(), 3)]
+)
 def test_only_a_lost_trial_is_restarted_and_a_failed_one_cannot_win(
     error: Exception, restarts: int, tmp_path: Path
 ) -> None:
@@ -208,6 +205,7 @@ def test_only_a_lost_trial_is_restarted_and_a_failed_one_cannot_win(
     assert trial.max_failures == restarts
     recorder.on_trial_error(0, [trial], trial)
     assert read_trials(tmp_path)[0].state == "failed"
+    assert read_trials(tmp_path)[0].has_diverged == isinstance(error, TrialDivergedError)
     assert not trial.metric_analysis
 
 

@@ -3,6 +3,7 @@
 import dataclasses
 import errno
 import json
+import re
 import statistics
 from pathlib import Path
 from typing import Any
@@ -11,12 +12,14 @@ from unittest import mock
 import pytest
 import torch
 
+from raylm.cli.entry import parse
+from raylm.config.evaluation import EvaluateConfig
 from raylm.config.load import load_config
 from raylm.config.sweep import SweepConfig
 from raylm.config.train import TrainConfig
 from raylm.models.files.export_record import read_record
 from raylm.runs.attempts import append_attempt
-from raylm.runs.checkpoints.layout import CheckpointMeta, list_checkpoints, parse_checkpoint_step, read_meta
+from raylm.runs.checkpoints.layout import CheckpointMeta, list_checkpoints, parse_checkpoint_step
 from raylm.runs.checkpoints.state import TensorRange
 from raylm.runs.checkpoints.writer import CheckpointWriter
 from raylm.runs.metrics import read_metrics
@@ -31,7 +34,7 @@ from raylm.tuning.trials import Trial, TrialReport, write_trial
 from raylm.utils.formatting import align_columns, unwrap_labeled
 from tests.reports.pages.parsing import NASTY, Page
 from tests.support.conversations import WriteDataset
-from tests.trainer.support import make_attempt
+from tests.trainer.support import make_attempt, read_checkpoint
 from tests.tuning.support import (
     RATE,
     SIGNS,
@@ -84,7 +87,7 @@ def test_a_trial_that_overfits_is_ranked_by_its_best_epoch(
     assert (result.value, result.step) == {"min": min, "max": max}[mode](losses)
     assert (result.export_dir, result.export_failed) == (None, False)
     kept = list_checkpoints(configs.sweep_dir / "best/checkpoints")
-    assert [parse_checkpoint_step(path) for path in kept] == sorted({step, 4})
+    assert [parse_checkpoint_step(path) for path in kept] == [step]
     assert result.checkpoint == str(kept[0])
     best = load_config(TrainConfig, result.best_config)
     assert (best.exports_best, best.checkpoint.mode) == (True, mode)
@@ -117,7 +120,8 @@ def test_a_training_metric_keeps_and_exports_its_last_report(sweep: dict[str, An
     assert read_record(Path(result.export_dir)).step == 4
     (row,) = result.ranking.rows
     assert row.step_s == statistics.median(line["train/step_s"] for line in lines)
-    assert row.optimizer_bytes == read_meta(Path(result.checkpoint)).optimizer_bytes > 0
+    state = read_checkpoint(Path(result.checkpoint))
+    assert row.optimizer_bytes == sum(value.nbytes for name, value in state.items() if name.startswith("optimizer/"))
 
 
 def test_the_summary_and_the_report_show_the_same_ranking(tmp_path: Path) -> None:
@@ -143,6 +147,31 @@ def test_an_unreported_step_never_stands_in_for_the_ranked_one(tmp_path: Path) -
     writer.save({"w": TensorRange(torch.ones(2), 0, (2,))}, CheckpointMeta(2, score=0.1))
     result = finish_sweep(configs, [Trial(0, {}, "finished", reports=make_reports([0.2]))], interrupted=False)
     assert (result.step, result.checkpoint, result.export_failed) == (1, None, True)
+
+
+def test_a_score_whose_checkpoint_was_never_completed_cannot_win(tmp_path: Path) -> None:
+    configs = make_trial_configs(tmp_path, export_best=False)
+    finished = Trial(0, {}, "finished", reports=make_reports([0.5]))
+    killed = Trial(1, {}, reports=make_reports([0.6]))
+    for trial in (finished, killed):
+        write_checkpoints(configs, trial)
+    killed.reports = make_reports([0.6, 0.1])
+    result = finish_sweep(configs, [finished, killed], interrupted=True)
+    assert (result.best, result.value) == (0, 0.5)
+    assert result.trials_dataframe["value"].tolist() == [0.5, 0.6]
+
+
+@pytest.mark.parametrize(("rate", "is_above"), [(3e-3, True), (1e-3, False)])
+def test_a_winner_above_the_default_rate_comes_with_a_check_for_forgetting(
+    rate: float, is_above: bool, tmp_path: Path
+) -> None:
+    configs = make_trial_configs(tmp_path, export_best=False, **{"base.learning_rate": 1e-3})
+    result = finish_sweep(configs, [Trial(0, {RATE: rate}, "finished", reports=make_reports([1]))], interrupted=False)
+    commands = re.findall("raylm (evaluate .*)", str(dataclasses.replace(result, export_dir="model")))
+    assert len(commands) == is_above
+    for command in commands:
+        options = parse(command.split())
+        assert set(load_config(EvaluateConfig, options.config, options.overrides).tasks) == {"arc_easy", "piqa"}
 
 
 def test_the_runner_up_keeps_its_checkpoints_while_the_leader_may_still_fail(tmp_path: Path) -> None:
@@ -171,7 +200,7 @@ def test_in_a_job_the_best_configuration_has_absolute_inputs_and_the_run_dir_of_
     monkeypatch.setenv("RAY_JOB_CONFIG_JSON_ENV_VAR", "{}")
     monkeypatch.chdir(tmp_path)
     (tmp_path / "rows.json").touch()
-    base = {"model": {"path": "m"}, "data": {"train": "rows.json"}, "run": run}
+    base = {"model": {"path": "m"}, "data": {"train": "rows.json", "eval_ratio": 0}, "run": run}
     space = {"optimizer.learning_rate": {"choice": [0.5]}}
     trial_configs = TrialConfigs(load_config(SweepConfig, {"base": base, "space": space, "search": "grid"}), tmp_path)
     trial = Trial(0, {"optimizer.learning_rate": 0.5}, "finished", reports=[TrialReport(1, 2.0, 1, 8)])

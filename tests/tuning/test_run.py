@@ -141,10 +141,25 @@ def test_a_sweep_is_refused_if_its_checkpoints_do_not_fit(
 
 def test_a_dry_run_shows_the_trials_and_checks_their_data(sweep: dict[str, Any]) -> None:
     outline = outline_sweep(load_config(SweepConfig, sweep, {"mode": "max"}))
-    assert outline == SweepOutline(sweep["output"], "eval/loss", "max", 2, [{RATE: 3e-2}, {RATE: 1e-5}])
+    assert outline == SweepOutline(sweep["output"], "eval/loss", "max", outline.search, 2, [{RATE: 3e-2}, {RATE: 1e-5}])
+    walk = outline_sweep(load_config(SweepConfig, {"base": sweep["base"]}, {"learning_rate": 3e-4}))
+    assert (walk.trials, walk.first) == (6, [{RATE: 3e-4}, {RATE: 9e-4}, {RATE: 1e-4}])
+    assert walk.search.startswith("3 to 6 ")
     with pytest.raises(ConfigError) as caught:
         outline_sweep(load_config(SweepConfig, sweep | {"space": {"data.loss_on": {"choice": ["assistant", "all"]}}}))
     assert caught.value.where == "space"
+
+
+def test_a_sweep_without_an_output_gets_a_new_folder(
+    sweep: dict[str, Any], driver: mock.MagicMock, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    del sweep["output"]
+    folders = [raylm.sweep(sweep, resume=resume).sweep_dir for resume in ("auto", "auto", None)]
+    assert folders == [str(tmp_path / "runs" / name) for name in ("sweep", "sweep", "sweep-2")]
+    with pytest.raises(RunDirError) as caught:
+        raylm.sweep(sweep, resume="auto")
+    assert caught.value.where == "resume=auto"
 
 
 def test_python_rows_are_stored_but_a_callback_must_be_passed_again(

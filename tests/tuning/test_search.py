@@ -20,7 +20,29 @@ def test_random_settings_depend_only_on_the_seed(tmp_path: Path) -> None:
     shutil.rmtree(tmp_path / "trials/0001")
     resumed = {trial.number: trial.settings[RATE] for trial in run_search(tmp_path, 5)}
     assert resumed == dict(enumerate(whole))
-    assert len({*whole, run_search(tmp_path / "other", 1, seed=1)[0].settings[RATE]}) == 6
+    assert len({*whole, run_search(tmp_path / "other", 2, seed=1)[1].settings[RATE]}) == 6
+
+
+@pytest.mark.parametrize("search", ["random", "optuna"])
+@pytest.mark.parametrize(
+    ("rates", "decays", "starts_with_base"),
+    [
+        ("suggested", [0.5, 0.1], True),
+        ({"loguniform": [1e-5, 1]}, {"uniform": [0, 0.3], "multiple_of": 0.1}, True),
+        ({"loguniform": [2e-5, 1]}, [0.5, 0.1], False),
+        ("suggested", {"uniform": [0, 0.4], "multiple_of": 0.2}, False),
+    ],
+)
+def test_a_search_starts_with_the_base_if_the_space_contains_it(
+    search: str, rates: object, decays: object, starts_with_base: bool, tmp_path: Path
+) -> None:
+    """The default rate for full training is 1e-5."""
+    settings = {"search": search, "space": {RATE: rates, "weight_decay": decays}, "base.weight_decay": 0.1}
+    run_search(tmp_path, 1, **settings)
+    is_base = [
+        trial.settings == {RATE: 1e-5, "optimizer.weight_decay": 0.1} for trial in run_search(tmp_path, 3, **settings)
+    ]
+    assert is_base == [starts_with_base, False, False]
 
 
 @pytest.mark.parametrize("scheduler", ["none", "asha"])
@@ -83,7 +105,7 @@ def test_tpe_starts_with_random_trials_that_depend_only_on_the_seed(tmp_path: Pa
     assert prefers_low[:6] == prefers_high[:6]
     assert prefers_low[6] < prefers_high[6]
     assert search("max", 1, seed=1) == prefers_low
-    assert set(search("min", 1, seed=2)).isdisjoint(prefers_low)
+    assert set(search("min", 1, seed=2)[1:]).isdisjoint(prefers_low)
 
 
 @pytest.mark.parametrize("search", ["grid", "random", "optuna"])

@@ -2,6 +2,7 @@
 
 import json
 import logging
+import math
 import os
 import signal
 from pathlib import Path
@@ -19,6 +20,7 @@ from raylm.runs.attempts import read_attempts
 from raylm.runs.checkpoints.layout import read_meta
 from raylm.runs.events import read_events
 from raylm.runs.metrics import read_latest_metrics
+from raylm.runs.run_dir import RunDir
 from raylm.tuning.trials import locate_trial, read_trials
 from tests.support.conversations import PAIRS
 from tests.support.in_process import train
@@ -96,6 +98,29 @@ def test_a_sweep_with_a_failing_and_a_lagging_trial_keeps_the_best_model(
     wait_until_free(ray_cluster)
 
 
+def test_a_sweep_without_a_space_finds_the_learning_rate(
+    sweep: dict[str, Any], caplog: pytest.LogCaptureFixture
+) -> None:
+    """The first two rates diverge, and the walk goes down from there."""
+
+    class Diverge(raylm.Callback):
+        def before_step(self, run: raylm.Run) -> None:
+            if run.step and run.config.optimizer.learning_rate > 0.01:
+                next(run.model.parameters()).data.fill_(math.nan)
+
+    del sweep["base"]["data.eval"]
+    settings = {"learning_rate": 0.018, "max_concurrent_trials": 1, "callbacks": [Diverge()]}
+    result = raylm.sweep(base=sweep["base"], output=sweep["output"], **settings)
+    trials = read_trials(Path(result)).values()
+    outcomes = [(trial.settings[RATE], trial.has_diverged) for trial in trials]
+    assert outcomes == [(0.018, True), (0.054, True), (0.006, False), (0.002, False)]
+    assert result.trials_dataframe[RATE].tolist()[:2] == [0.006, 0.002]
+    assert (result.metric, result.settings) == ("eval/loss", {RATE: 0.006})
+    assert Path(result.export_dir, "model.safetensors").is_file()
+    assert RunDir(locate_trial(Path(result), 3)).read_saved_step() is None
+    assert [record.levelname for record in caplog.records if record.name == "raylm.tuning.datasets"] == ["WARNING"]
+
+
 def test_twenty_trials_share_one_process_and_equal_separate_runs(
     sweep: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -144,7 +169,7 @@ def test_killed_trials_resume_up_to_the_limit_and_leave_the_next_ones_exact(
     result = raylm.sweep(sweep, settings)
     assert [trial.state for trial in read_trials(folder).values()] == ["failed", "failed", "finished", "finished"]
     assert "host memory" in read_trials(folder)[1].reason
-    assert list_first_steps(folder) == [[0], [0, 2], [0, 2], [0]]
+    assert [len(steps) for steps in list_first_steps(folder)] == [1, 2, 2, 1]
     table = result.result_grid[2].metrics_dataframe
     assert table is not None
     assert table["step"].tolist() == [2, 4]
@@ -186,6 +211,7 @@ def test_a_token_budget_stops_a_two_worker_trial_and_a_larger_one_continues_it(
     assert list_first_steps(folder)[0][1] >= 2
     two, one = ([report.value for report in trial.reports] for trial in read_trials(folder).values())
     assert two == pytest.approx(one, rel=1e-3)
+    assert len({trial.last.optimizer_bytes for trial in read_trials(folder).values()}) == 1
 
 
 def test_trials_that_do_not_fit_into_the_cluster_are_rejected_at_once(sweep: dict[str, Any]) -> None:

@@ -146,9 +146,52 @@ def test_the_suggested_range_can_be_one_of_several_alternatives() -> None:
     assert [one.kind for one in found.space["optimizer.learning_rate"]] == ["choice", "suggested"]
 
 
-def test_an_empty_space_is_rejected() -> None:
-    with pytest.raises(ConfigError, match=r"space=\{\} is not valid: too few items"):
-        load_config(SweepConfig, {**GOOD, "space": {}})
+@pytest.mark.parametrize(
+    ("words", "name"),
+    [
+        ("", "walk"),
+        ("optimizer=[adamw,lion] trials=5", "walk"),
+        ("space.weight_decay={uniform:[0,1],points:2}", "walk"),
+        ("space.learning_rate=[1e-4] search=walk", "walk"),
+        ("learning_rate=[1e-4,1e-3]", "grid"),
+        ("lora.rank=[4,8] scheduler=asha", "grid"),
+        ("space.learning_rate=suggested trials=5", "random"),
+    ],
+)
+def test_the_default_search_suits_the_space(words: str, name: str) -> None:
+    overrides = [word.replace(":", ": ") for word in words.split()]
+    assert load_config(SweepConfig, "model", overrides).search_name == name
+
+
+@pytest.mark.parametrize(
+    "words",
+    [
+        "search=grid",
+        "scheduler=asha",
+        "search=walk learning_rate=[1e-4,1e-3]",
+        "search=walk space.learning_rate=suggested",
+        "max_rates=3 learning_rate=[1e-4,1e-3]",
+        "startup_trials=3",
+    ],
+)
+def test_settings_that_the_search_would_ignore_are_refused(words: str) -> None:
+    with pytest.raises(ConfigError):
+        load_config(SweepConfig, "model", words.split())
+
+
+def test_a_list_for_a_single_value_joins_the_space() -> None:
+    words = ["optimizer=[adamw,my.py:Opt]", "seed=[0,1]", "data=[a.json,b.json]", "system=[Be brief]"]
+    keywords = {
+        "optimizer": ["adamw", "my.py:Opt"],
+        "seed": [0, 1],
+        "data": ["a.json", "b.json"],
+        "system": "[Be brief]",
+    }
+    for overrides in (words, keywords):
+        config = load_config(SweepConfig, None, overrides)
+        assert config.set == {"data.train": ["a.json", "b.json"], "data.system": "[Be brief]"}
+        choices = {key: dimension.choice for key, (dimension,) in config.space.items()}
+        assert choices == {"optimizer.name": ("adamw", "my.py:Opt"), "run.seed": (0, 1)}
 
 
 def test_equal_values_of_different_types_are_different_choices() -> None:

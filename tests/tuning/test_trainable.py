@@ -3,23 +3,30 @@
 import os
 import shutil
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, chdir
+from contextlib import ExitStack, chdir, nullcontext
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 from unittest import mock
 
 import pytest
 
-from raylm.errors import HostMemoryError, RunDirError, TrainingError
+from raylm.errors import CheckpointError, DivergenceError, HostMemoryError, RunDirError, TrainingError
 from raylm.runs.attempts import read_attempts
+from raylm.runs.checkpoints.writer import CheckpointWriter
 from raylm.runs.control import NO_IMPROVEMENT, STOP_FILE, TIME_LIMIT
+from raylm.runs.events import Phase, read_events
+from raylm.runs.metrics import read_metrics
 from raylm.runs.run_dir import RunDir
 from raylm.trainer.job import Resources
+from raylm.training.callbacks import Callback, Run, StepResult
 from raylm.training.planning.hardware import Machines
 from raylm.tuning.datasets import SweepData
 from raylm.tuning.trainable import RunningTrial, SweepTrial, TrialFailedError
-from raylm.tuning.trials import Trial, TrialState, write_trial
-from tests.tuning.support import RATE, load_sweep, make_reports, read_losses
+from raylm.tuning.trials import Trial, TrialReport, TrialState, read_trial, write_trial
+from tests.support.waiting import wait_until
+from tests.trainer.support import list_saved_steps
+from tests.tuning.support import RATE, load_sweep, make_reports, read_losses, write_checkpoints
 
 Start = Callable[[Trial, dict[str, object]], RunningTrial]
 COUNTER = """
@@ -82,7 +89,7 @@ def test_a_trial_stops_at_its_report_and_resumes_even_if_the_report_was_lost(sta
         ({"mode": "max", "training.early_stopping_patience": 1, "training.max_steps": 8}, [2, 4], NO_IMPROVEMENT),
     ],
 )
-def test_every_checkpoint_with_the_metric_is_a_report(
+def test_evaluations_and_requested_checkpoints_with_the_metric_are_reports(
     overrides: dict[str, object], steps: list[int], reason: str, start: Start
 ) -> None:
     trial = Trial(0, {RATE: 1e-2})
@@ -96,18 +103,114 @@ def test_every_checkpoint_with_the_metric_is_a_report(
 
 @pytest.mark.integration
 @pytest.mark.parametrize(
-    ("rate", "overrides", "message"),
+    ("rate", "overrides", "kind"),
     [
-        (1e30, {}, "the weights were not updated"),
-        (1e2, {"metric": "eval/perplexity", "training.eval_interval_steps": 1}, "eval/perplexity is inf"),
-        (1e-3, {"metric": "train/loss_scale"}, "ended before it reported train/loss_scale"),
+        (1e30, {}, DivergenceError),
+        (1e2, {"metric": "eval/perplexity", "training.eval_interval_steps": 1}, DivergenceError),
+        (1e-3, {"metric": "train/loss_scale"}, TrainingError),
     ],
 )
 def test_a_trial_without_a_finite_metric_fails(
-    rate: float, overrides: dict[str, object], message: str, start: Start
+    rate: float, overrides: dict[str, object], kind: type[Exception], start: Start, tmp_path: Path
 ) -> None:
-    with pytest.raises(TrainingError, match=message):
-        start(Trial(0, {RATE: rate}), overrides).advance()
+    running = start(Trial(0, {RATE: rate}), overrides)
+    with pytest.raises(kind) as caught:
+        running.advance()
+    running.stop()
+    assert type(caught.value) is kind
+    assert kind is TrainingError or not list_saved_steps(tmp_path / "sweep/trials/0000")
+
+
+class Scripted(Callback):
+    """Replaces each step's validation loss, and notes the steps that are saved."""
+
+    losses = (4.0, 2.0, 3.0, 2.5)
+
+    def after_step(self, run: Run, result: StepResult) -> None:
+        run.log({"eval/loss": self.losses[run.step - 1]})
+
+    def save(self, run: Run) -> None:
+        run.log({"my/saved": 1})
+
+
+SCRIPTED = {"training.callbacks": [f"{__name__}:Scripted"], "training.eval_interval_steps": 1}
+
+
+def list_written_steps(run_dir: Path) -> list[int]:
+    return [line["step"] for line in read_metrics(run_dir) if "my/saved" in line]
+
+
+@pytest.mark.parametrize(
+    ("rival", "overrides", "written"),
+    [
+        pytest.param(None, {}, [1, 2], id="its own best scores"),
+        pytest.param(Trial(1, {}, "finished", reports=make_reports([3])), {}, [2], id="above a finished trial"),
+        pytest.param(Trial(1, {}, "stopped", reports=make_reports([1])), {}, [], id="below a stopped trial"),
+        pytest.param(Trial(1, {}, reports=make_reports([1])), {}, [1, 2], id="a leader that may still fail"),
+        pytest.param(Trial(1, {}, "failed", reports=make_reports([1])), {}, [1, 2], id="a leader that has failed"),
+        pytest.param(Trial(1, {RATE: 1}, "finished", reports=make_reports([2])), {}, [2], id="a tie that it wins"),
+        pytest.param(Trial(1, {RATE: 1e-9}, "finished", reports=make_reports([2])), {}, [], id="a tie that it loses"),
+        pytest.param(Trial(1, {}, "finished", reports=make_reports([1])), {"keep": "all"}, [1, 2, 4], id="keep=all"),
+        pytest.param(Trial(1, {}, "finished", reports=make_reports([3])), {"mode": "max"}, [1], id="mode=max"),
+        pytest.param(
+            Trial(1, {}, "finished", reports=make_reports([1])), {"interval_minutes": 1e-9}, [1, 2, 3], id="backups"
+        ),
+        pytest.param(Trial(1, {}, "finished", reports=make_reports([0])), {"metric": "train/loss"}, [], id="train/"),
+    ],
+)
+def test_only_a_score_that_could_win_is_saved(
+    rival: Trial | None, overrides: dict[str, object], written: list[int], start: Start, tmp_path: Path
+) -> None:
+    if rival:
+        write_trial(tmp_path / "sweep", rival)
+    trial = Trial(0, {RATE: 1e-3})
+    running = start(trial, SCRIPTED | overrides)
+    while not trial.has_ended:
+        running.advance()
+    assert (trial.state, trial.last.step) == ("finished", 4)
+    assert list_written_steps(tmp_path / "sweep/trials/0000") == written
+    assert set(written[-1:]) <= set(list_saved_steps(tmp_path / "sweep/trials/0000"))
+
+
+@pytest.mark.parametrize("fails", [False, True])
+def test_a_trial_trains_on_while_it_saves_but_does_not_end(
+    fails: bool, start: Start, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The checkpoint for step 2 can't be completed until the run waits for it, after step 4."""
+    run_dir = tmp_path / "sweep/trials/0000"
+    complete = CheckpointWriter._complete
+
+    def complete_late(*arguments: Any) -> None:
+        wait_until(lambda: any(event.get("step") == 4 for event in read_events(run_dir)), "step 4 has a phase")
+        wait_until(lambda: read_events(run_dir)[-1]["phase"] == Phase.SAVING, "the run waits")
+        if fails:
+            raise OSError("No space left on device")
+        complete(*arguments)
+
+    monkeypatch.setattr(CheckpointWriter, "_complete", complete_late)
+    write_trial(tmp_path / "sweep", Trial(1, {}, "finished", reports=make_reports([3])))
+    trial = Trial(0, {})
+    running = start(trial, SCRIPTED)
+    for _ in range(3):
+        running.advance()
+    assert not list_saved_steps(run_dir)
+    with pytest.raises(CheckpointError) if fails else nullcontext():
+        running.advance()
+    assert (trial.has_ended, list_saved_steps(run_dir)) == ((False, []) if fails else (True, [2]))
+
+
+@pytest.mark.parametrize("method", ["lora", "lisa"])
+def test_a_report_has_the_size_of_the_optimizers_state(method: str, start: Start) -> None:
+    """Lion keeps one number per trained weight. The moving average is stored with its state, but doesn't count."""
+    extra = {"lisa.num_active_layers": 1} if method == "lisa" else {"training.ema_decay": 0.9}
+    trial = Trial(0, {"training.method": method, "optimizer.name": "lion", **extra})
+    start(trial, {"training.callbacks": [f"{__name__}:TrainedBytes"]}).advance()
+    assert trial.last.optimizer_bytes == pytest.approx(trial.last.metrics["my/bytes"], rel=0.03)
+
+
+class TrainedBytes(Callback):
+    def after_step(self, run: Run, result: StepResult) -> None:
+        run.log({"my/bytes": sum(weight.nbytes for weight in run.strategy.module.parameters() if weight.requires_grad)})
 
 
 def test_a_trial_is_refused_if_its_checkpoints_do_not_fit_on_the_disk(
@@ -172,7 +275,31 @@ def test_a_reused_actor_stops_its_trial_and_forgets_the_users_global_variables(
     assert 4 * 4 * 16 < last["tokens"] <= 4 * 4 * 64  # four steps of four rows
 
 
-def test_a_paused_trial_frees_its_run(actor: SweepTrial, tmp_path: Path) -> None:
+def test_a_trial_that_was_killed_before_its_save_measures_that_score_again(actor: SweepTrial, tmp_path: Path) -> None:
+    """On a GPU, the score can come out differently, so the stored one must not outlive its weights."""
+    write_trial(tmp_path / "sweep", Trial(0, {}, reports=[TrialReport(2, 0.001)]))
+    first, last = actor.train(), actor.train()
+    run_dir = Path(last["run_dir"])
+    evaluations = [(step, loss) for step, name, loss in read_losses(run_dir) if name == "eval/loss"]
+    assert [(report.step, report.value) for report in last["trial"].reports] == evaluations
+    assert (first["step"], last["done"]) == (2, True)
+
+
+@pytest.mark.parametrize(("rival_loss", "saved"), [(0, []), (99, [2])])
+def test_a_trial_that_the_scheduler_stops_ends_after_its_save(
+    rival_loss: float, saved: list[int], actor: SweepTrial, tmp_path: Path
+) -> None:
+    write_trial(tmp_path / "sweep", Trial(0, {}))
+    write_trial(tmp_path / "sweep", Trial(1, {}, "finished", reports=make_reports([rival_loss])))
+    write_trial(tmp_path / "sweep", replace(actor.train()["trial"], stop_step=2))
+    result = actor.train()
+    run = RunDir(Path(result["run_dir"]))
+    assert (result["step"], result["done"], result["trial"].state) == (2, True, "stopped")
+    assert (run.is_open, list_saved_steps(run.path), read_losses(run.path)[-1][0]) == (False, saved, 2)
+
+
+def test_a_paused_trial_saves_even_if_it_is_losing_and_frees_its_run(actor: SweepTrial, tmp_path: Path) -> None:
+    write_trial(tmp_path / "sweep", Trial(1, {}, "finished", reports=make_reports([0])))
     write_trial(tmp_path / "sweep", Trial(0, {}))
     run = RunDir(Path(actor.train()["run_dir"]))
     assert run.is_open
@@ -187,6 +314,7 @@ def test_a_trial_without_a_budget_only_repeats_its_reports(
     state: TrialState, expected: list[tuple[int, bool]], actor: SweepTrial, tmp_path: Path
 ) -> None:
     write_trial(tmp_path / "sweep", Trial(0, {}, state, reports=make_reports([3, 2])))
+    write_checkpoints(actor._configs, read_trial(tmp_path / "sweep/trials/0000"))
     (tmp_path / "sweep/trials/0000" / STOP_FILE).touch()
     results = [actor.train() for _ in expected]
     assert [(result["eval/loss"], result["done"]) for result in results] == expected

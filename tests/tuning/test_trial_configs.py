@@ -23,7 +23,7 @@ def settings(tiny_model_dir: Path, write_dataset: Any, tmp_path: Path) -> dict[s
         "base": {
             **PLAIN_FULL,
             "model": {"path": str(tiny_model_dir)},
-            "data": {"train": str(write_dataset(PAIRS)), "max_seq_len": 64},
+            "data": {"train": str(write_dataset(PAIRS)), "max_seq_len": 64, "eval_ratio": 0},
             "training": {"global_batch_size": 4, "max_steps": 4},
         },
         "output": str(tmp_path / "sweep"),
@@ -91,6 +91,26 @@ def test_a_validation_loss_selects_the_best_step(settings: dict[str, Any], write
     assert make_trial_configs(settings, several).metric == "eval/f/loss"
     with pytest.raises(ConfigError, match=r"metric: 'eval/g/loss' is not a known metric\. Did you mean eval/[ef]/loss"):
         make_trial_configs(settings, {**several, "metric": "eval/g/loss"})
+
+
+@pytest.mark.parametrize(
+    ("overrides", "ratio"),
+    [
+        ({}, "auto"),
+        ({"eval_ratio": None, "evals_per_epoch": 2}, "auto"),
+        ({"metric": "eval/perplexity"}, "auto"),
+        ({"eval_ratio": 0.3}, 0.3),
+        ({"eval_ratio": 0}, 0),
+        ({"eval": "e.json"}, None),
+        ({"metric": "train/loss"}, None),
+        ({"objective": "online_distill", "teacher": "t", "rollout.max_tokens": 8}, None),
+    ],
+)
+def test_rows_are_held_out_if_the_metric_needs_them(
+    overrides: dict[str, Any], ratio: object, settings: dict[str, Any]
+) -> None:
+    del settings["base"]["data"]["eval_ratio"]
+    assert make_trial_configs(settings, overrides).build(0, {}).data.eval_ratio == ratio
 
 
 def test_keep_last_can_only_be_one(settings: dict[str, Any]) -> None:
@@ -216,7 +236,7 @@ def test_the_checks_before_the_start_cover_every_value(settings: dict[str, Any])
         "training.global_batch_size": {"choice": [*range(2, 20, 2)]},
         "training.micro_batch_tokens": {"choice": [64, 128, 0], "when": {"training.global_batch_size": 8}},
     }
-    with pytest.raises(ConfigError, match=r"global_batch_size=8 training.micro_batch_tokens=0: .*greater"):
+    with pytest.raises(ConfigError, match=r"global_batch_size=8 training.micro_batch_tokens=0.*greater"):
         make_trial_configs({**settings, "space": space}).check()
 
 
@@ -279,7 +299,6 @@ def test_a_condition_that_is_never_met_causes_a_warning(
         ({"metric": "train/grad_norm"}, "checkpoint.metric", "train/grad_norm"),
         ({"base.checkpoint.keep_best": False}, "checkpoint.keep_best", True),
         ({"base.checkpoint.keep_last": 5}, "checkpoint.keep_last", 1),
-        ({"base.checkpoint.asynchronous": True}, "checkpoint.asynchronous", False),
         ({"base.run.overwrite": True}, "run.overwrite", False),
         ({"base.run.storage_path": "s3://bucket/runs"}, "run.storage_path", None),
         ({"metrics.log_interval_steps": 5}, "metrics.log_interval_steps", 1),

@@ -78,7 +78,7 @@ def test_a_space_can_be_nested_as_in_ray_tune() -> None:
 def test_grid_search_is_a_choice_in_a_grid(key: str, values: list[object]) -> None:
     config = load(space={key: tune.grid_search(values)})
     assert dump(config) == dump(load(space={key: tune.choice(values)}, search="grid"))
-    assert load(space={key: tune.choice(values)}).search.name == "random"
+    assert load(space={key: tune.choice(values)}).search_name == "walk"
 
 
 @pytest.mark.parametrize(

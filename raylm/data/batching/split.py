@@ -8,6 +8,7 @@ runs and as the data grows. The cost: the fraction is only approximate.
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from itertools import chain
+from typing import Literal
 
 import numpy as np
 import pyarrow as pa
@@ -15,6 +16,9 @@ import pyarrow.compute as pc
 
 from raylm.data.tokenization.table import TokenTable
 
+_AUTO_RATIO = 0.1
+_AUTO_ROWS = 1000
+"""`eval_ratio=auto` holds out about this many of the first window's rows, unless that's over `_AUTO_RATIO`."""
 _NUM_HASHES = 2**64
 _FIXED_SHARE = 0.1
 """A prefix of over this share of a dataset's conversations is a fixed instruction, like "Write a poem" or "Hi"."""
@@ -48,7 +52,11 @@ class HeldOutRows:
 
 
 def select_held_out(
-    first: TokenTable, ratio: float, later: Iterable[TokenTable] = (), *, sample: TokenTable | None = None
+    first: TokenTable,
+    ratio: float | Literal["auto"],
+    later: Iterable[TokenTable] = (),
+    *,
+    sample: TokenTable | None = None,
 ) -> tuple[HeldOutRows, TokenTable]:
     """Returns the rule for all windows, and the rows to evaluate: the held-out rows of the first window that has any.
 
@@ -59,6 +67,7 @@ def select_held_out(
         later: The other windows, which are read only while a side is empty.
         sample: The rows in which to look for fixed instructions, if not `first`.
     """
+    ratio = resolve_ratio(ratio, len(np.unique(first.rows)))
     rule = HeldOutRows(int(ratio * _NUM_HASHES), _find_fixed_instructions(sample or first, ratio))
     evaluated = first
     lowest = _NUM_HASHES - 2
@@ -73,6 +82,13 @@ def select_held_out(
             break
     rule = replace(rule, limit=max(lowest + 1, min(rule.limit, highest)) if lowest < highest else 0)
     return rule, evaluated.take(rule.find(evaluated))
+
+
+def resolve_ratio(ratio: float | Literal["auto"], num_rows: float) -> float:
+    """Returns `eval_ratio` as a number. `auto` keeps one digit, so a few rows more or fewer rarely change the split."""
+    if ratio != "auto":
+        return ratio
+    return float(f"{min(_AUTO_RATIO, _AUTO_ROWS / max(1, num_rows)):.1g}")
 
 
 def select_part(table: TokenTable, ratio: float, *, seed: int) -> np.ndarray:

@@ -15,7 +15,7 @@ from typing import Literal
 
 import numpy as np
 
-from raylm.data.batching.split import select_held_out, select_part
+from raylm.data.batching.split import resolve_ratio, select_held_out, select_part
 from raylm.data.dataset import FileDataset
 from raylm.data.detection.resolve import SourceFile
 from raylm.data.streaming.index import READ_THREADS, find_stored_size
@@ -102,7 +102,10 @@ def estimate_dataset(dataset: FileDataset, *, is_validation: bool = False) -> Da
     max_bad_ratio = config.max_bad_ratio if is_whole else 1
     report.check(dataset.setting, on_bad_row=config.on_bad_row, max_bad_ratio=max_bad_ratio, is_partial=not is_whole)
     if config.eval_ratio:
-        table = table.take(~select_held_out(table, config.eval_ratio)[0].find(table))
+        ratio = config.eval_ratio
+        if not is_whole:
+            ratio = resolve_ratio(ratio, np.dot(factors, windowed.estimate_examples(table)))
+        table = table.take(~select_held_out(table, ratio)[0].find(table))
     if config.train_ratio < 1 and not is_validation:
         table = table.take(select_part(table, config.train_ratio, seed=config.split_seed))
     if is_whole:

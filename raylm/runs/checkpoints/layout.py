@@ -54,8 +54,6 @@ class CheckpointMeta:
         attempts: The attempts that produced it, in order, including any from the run this one started from.
         window_start: Where the next step's data begins, or an earlier window (`WindowStart`).
         epoch: Number of complete epochs. It tells whether a run of estimated length has steps left.
-        metric_value: `checkpoint.metric` at this step, None if it wasn't measured.
-        optimizer_bytes: Size of the optimizer's state in all ranks' files, without the weights' moving average.
     """
 
     step: int
@@ -69,8 +67,6 @@ class CheckpointMeta:
     attempts: Sequence[Attempt] = ()
     window_start: Sequence[int] = ()
     epoch: int = 0
-    metric_value: float | None = None
-    optimizer_bytes: int | None = None
 
 
 def list_checkpoint_folders(root: PathT) -> list[PathT]:

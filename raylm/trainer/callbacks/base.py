@@ -22,7 +22,6 @@ if TYPE_CHECKING:
 
     from raylm.data.batching.batch import PackedBatch
     from raylm.optim.grad_scaler import LossScaler
-    from raylm.runs.checkpoints.layout import CheckpointMeta
     from raylm.trainer.job import WorkerJob
     from raylm.trainer.strategies.base import Strategy
 
@@ -113,10 +112,8 @@ class Run:
     """True if the checkpoint after this step must be written before an evaluation. Set on rank 0."""
     needs_evaluation: bool = False
     """True if the run ends at its time limit, and should be evaluated first. Set on rank 0."""
-    checkpoint: "CheckpointMeta | None" = None
-    """The latest checkpoint that these workers have begun to write."""
     saved_step: int | None = None
-    """The step of the latest one that's complete. Set on rank 0."""
+    """The step of these workers' latest complete checkpoint. Set on rank 0."""
     heartbeat: Callable[[str], None] = lambda activity: None
     """Call this before each long operation, with a description such as `is computing micro-batch 3`. The workers
     restart if a rank goes `cluster.stuck_timeout_s` without calling it."""

@@ -4,7 +4,7 @@ import contextlib
 import logging
 import secrets
 import time
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Protocol
 
@@ -13,7 +13,7 @@ import torch
 from raylm.errors import CheckpointError
 from raylm.runs.checkpoints.layout import CheckpointMeta, read_meta
 from raylm.runs.checkpoints.reader import SavedState
-from raylm.runs.checkpoints.state import EMA, TensorRange
+from raylm.runs.checkpoints.state import TensorRange
 from raylm.runs.checkpoints.writer import CheckpointWriter
 from raylm.runs.control import REQUESTED, TIME_LIMIT
 from raylm.runs.events import Phase
@@ -47,9 +47,13 @@ class Checkpoints(Callback):
 
     Args:
         score: Returns `CheckpointMeta.score` for the current step, such as `compute_score`.
+        host_share: The fraction of the node's host memory that this worker may use.
     """
 
-    def __init__(self, data: DataPosition, channel: Channel, score: Callable[[Run], float | None]) -> None:
+    def __init__(
+        self, data: DataPosition, channel: Channel, score: Callable[[Run], float | None], *, host_share: float = 1.0
+    ) -> None:
+        self._host_share = host_share
         self._channel = channel
         self._score = score
         self._data = data
@@ -122,18 +126,21 @@ class Checkpoints(Callback):
             attempts=run.job.attempts,
             window_start=self._data.find_window_start(run),
             epoch=self._data.count_epochs(run),
-            metric_value=run.metrics.get(run.config.checkpoint.metric),
-            optimizer_bytes=int(run.strategy.sum_numbers([_count_optimizer_bytes(ranges)])),
         )
-        run.checkpoint = meta
         in_background = run.config.checkpoint.asynchronous and not run.is_over and self._can_copy(run, ranges.values())
         self._writer.save(ranges, meta, copy=in_background)
         if not in_background:
             self._wait(run)
 
+    def finish(self, run: Run) -> None:
+        """Waits for a write that's still in the background when a trial ends. Raises CheckpointError if it fails."""
+        if not run.strategy.is_true_on_all_ranks(self._writer.wait(0)):
+            run.show(Phase.SAVING)
+            self._wait(run)
+
     def _can_copy(self, run: Run, ranges: Iterable[TensorRange]) -> bool:
         num_bytes = sum(tensor_range.values.nbytes for tensor_range in ranges if tensor_range.needs_copy)
-        fits = fits_in_host_memory(num_bytes, world_size=run.strategy.world_size)
+        fits = fits_in_host_memory(num_bytes, world_size=run.strategy.world_size, host_share=self._host_share)
         if not fits and run.strategy.rank == 0 and not self._has_logged_waiting:
             logger.info("training pauses for checkpoints: there's too little RAM to write them in the background")
             self._has_logged_waiting = True
@@ -166,11 +173,6 @@ def compute_score(run: Run) -> float | None:
 def _announce(run: Run, step: int) -> None:
     run.saved_step = step
     run.send(CheckpointSaved(step))
-
-
-def _count_optimizer_bytes(ranges: Mapping[str, TensorRange]) -> int:
-    names = [name for name in ranges if name.startswith("optimizer/") and not name.endswith(f"/{EMA}")]
-    return sum(ranges[name].values.nbytes for name in names)
 
 
 def _can_be_best(run: Run) -> bool:

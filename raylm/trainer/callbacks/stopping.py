@@ -16,7 +16,7 @@ logger = logging.getLogger(__name__)
 class EarlyStopping(Callback):
     """Stops after `training.early_stopping_patience` evaluations without an improvement.
 
-    Also requests a checkpoint after each improvement, to keep the best one.
+    Also requests a checkpoint after each improvement, to keep the best one. For a trial, the sweep decides that.
     """
 
     _best_score = float("inf")
@@ -49,7 +49,7 @@ class EarlyStopping(Callback):
         if patience is not None and num_since_best >= patience:
             run.stop(NO_IMPROVEMENT)
         saves_best = run.config.saves_best_evaluation or run.config.exports_best
-        if saves_best and not num_since_best:
+        if saves_best and not num_since_best and not run.job.is_trial:
             run.save()
 
     def record(self, score: float) -> int:

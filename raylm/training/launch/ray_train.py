@@ -22,7 +22,7 @@ from raylm.cluster.ray_internals import (
 )
 from raylm.config.train import TrainConfig
 from raylm.errors import ClusterError, RunDirError, TrainingError
-from raylm.runs.checkpoints.layout import find_newest_checkpoint, read_meta
+from raylm.runs.checkpoints.layout import find_newest_checkpoint, find_newest_step
 from raylm.runs.events import Message, Phase, PhaseStart
 from raylm.runs.run_dir import RunDir
 from raylm.runs.worker_log import log_to_events
@@ -182,9 +182,8 @@ def _name_attempt(run: RunDir) -> str:
 
 def _find_missing_checkpoint(job: WorkerJob, result: WorkerResult) -> str | None:
     """Describes the last checkpoint if this machine can't see it yet, or returns None."""
-    newest = find_newest_checkpoint(job.run_dir.checkpoints) or job.start_from
-    if newest is None or read_meta(newest).step < result.steps:
-        return f"the checkpoint for step {result.steps}"
+    if find_newest_step(job.run_dir.checkpoints) < result.saved_step:
+        return f"the checkpoint for step {result.saved_step}"
     return None
 
 

@@ -5,9 +5,8 @@ from unittest import mock
 
 import pytest
 
-from raylm.runs.checkpoints.layout import find_checkpoint, read_meta
+from raylm.runs.checkpoints.layout import read_meta
 from raylm.runs.checkpoints.writer import CheckpointWriter
-from raylm.runs.metrics import read_latest_metrics
 from raylm.runs.run_dir import RunDir
 from raylm.trainer.data import WorkerData
 from raylm.trainer.job import Resources, WorkerJob
@@ -40,23 +39,6 @@ def test_the_settings_choose_the_checkpoints_to_keep(
     assert list_saved_steps(tmp_path) == kept
     meta = read_meta(tmp_path / "checkpoints/step-00000005")
     assert (meta.eval_loss, meta.epoch) == (5, 5)
-
-
-@pytest.mark.parametrize("method", ["lora", "lisa"])
-def test_a_checkpoint_records_the_size_of_the_optimizers_state(
-    method: str, tiny_model_dir: Path, tmp_path: Path
-) -> None:
-    """Lion keeps one number per trained weight. The moving average is stored with its state, but doesn't count."""
-    extra = "lisa.num_active_layers=1" if method == "lisa" else "training.ema_decay=0.9"
-    settings = [f"method={method}", "optimizer.name=lion", extra, f"callbacks=['{__name__}:TrainedBytes']"]
-    run_in_process(make_config(tiny_model_dir, tmp_path, *settings), Rows(1))
-    meta = read_meta(find_checkpoint(tmp_path / "checkpoints", "last"))
-    assert meta.optimizer_bytes == pytest.approx(read_latest_metrics(tmp_path)["my/bytes"], rel=0.03)
-
-
-class TrainedBytes(Callback):
-    def after_step(self, run: Run, result: StepResult) -> None:
-        run.log({"my/bytes": sum(weight.nbytes for weight in run.strategy.module.parameters() if weight.requires_grad)})
 
 
 class OverflowingScale(Callback):

@@ -34,12 +34,11 @@ from raylm.runs.run_dir import RunDir
 from raylm.trainer.callbacks import stopping
 from raylm.trainer.callbacks.base import Run
 from raylm.trainer.callbacks.stopping import EarlyStopping, StopRequests
-from raylm.trainer.supervisor import Request, ScoreReport
+from raylm.trainer.channel import Channel
+from raylm.trainer.supervisor import Decision, Request
 from raylm.training.resolve import check_settings
-from raylm.training.supervisor import RunSupervisor
 from raylm.tuning.supervisor import TrialSupervisor
 from tests.support.ranks import Ranks, train_rank
-from tests.support.waiting import wait_until
 from tests.trainer.support import Rows, list_saved_steps, make_config, read_stop_reason, run_in_process
 
 ROWS = Rows(60)
@@ -73,7 +72,7 @@ def test_the_clock_and_the_file_ask_for_a_stop(
 
 @pytest.mark.integration
 def test_a_paused_run_waits_before_the_next_step(tiny_model_dir: Path, tmp_path: Path) -> None:
-    """A trial waits at step 2 until it may continue. Its results are the same as without the pause."""
+    """A trial waits at each report until it may continue. Its results are the same as without the pause."""
     settings = ["training.max_steps=4", "checkpoint={interval_steps: 1, keep_last: 9, metric: train/loss}"]
     free = run_in_process(make_config(tiny_model_dir, tmp_path / "free", *settings), ROWS)
     config = make_config(tiny_model_dir, tmp_path / "held", *settings)
@@ -81,29 +80,22 @@ def test_a_paused_run_waits_before_the_next_step(tiny_model_dir: Path, tmp_path:
     seen: list[int] = []
 
     def let_on() -> None:
-        try:
-            wait_until(lambda: supervisor.wait_for_report(1), "step 2 is reported")
-            time.sleep(0.5)
+        decision = None
+        for _ in range(4):
+            report = None
+            while report is None:
+                report = supervisor.wait_for_report(decision)
+            time.sleep(0.2)
             seen.append(read_metrics(tmp_path / "held")[-1]["step"])
-        finally:
-            supervisor.wait_for_report(9)
+            decision = Decision(report.id, saves=False)
+        supervisor.wait_for_report(decision)
 
-    other = threading.Thread(target=let_on)
+    other = threading.Thread(target=let_on, daemon=True)
     other.start()
     held = run_in_process(config, ROWS, is_trial=True, supervisor=supervisor)
     other.join()
-    assert seen == [2]
+    assert seen == [1, 2, 3, 4]
     assert _losses(held) == _losses(free)
-
-
-def test_who_is_told_to_stop_need_not_be_let_on(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raylm.tuning.supervisor._WAIT_S", 0.0)
-    supervisor = TrialSupervisor(RunDir(tmp_path))
-    supervisor.wait_for_report(2)
-    reports = [ScoreReport(step, value=1.0, progress=step, metrics={}) for step in (2, 3, 4)]
-    assert [supervisor.report(report) for report in reports] == [Request.CONTINUE, None, None]
-    (tmp_path / STOP_FILE).touch()
-    assert supervisor.report(reports[1]) is Request.STOP
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
@@ -227,7 +219,7 @@ def _stopped_at(rank: int, world_size: int, config: TrainConfig, rows: Rows, ste
 
     def ask(callback: StopRequests, run: Run) -> None:
         if rank == 0 and run.step + 1 == step:
-            patch.setattr(RunSupervisor, "_find_request", lambda _: Request.STOP)
+            patch.setattr(Channel, "poll", lambda _: Request.STOP)
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(StopRequests, "before_step", ask)

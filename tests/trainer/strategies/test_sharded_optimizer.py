@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from raylm.config.trainer import OptimizerConfig
-from raylm.runs.checkpoints.layout import find_newest_checkpoint, read_meta
+from raylm.runs.checkpoints.layout import find_newest_checkpoint
 from raylm.runs.checkpoints.state import pack_slots
 from tests.support.ranks import Ranks, train_rank
 from tests.trainer.strategies.cells import LISA, STRATEGIES, config_of, losses, strategy_of
@@ -205,8 +205,6 @@ def test_resuming_is_bit_for_bit_and_the_steps_are_those_of_one_process(
     curves = [[(line["train/loss"], line["train/grad_norm"]) for line in lines] for lines in (first, alone)]
     np.testing.assert_allclose(*curves, rtol=1e-4)
     _same(state, _state(tmp_path / "one"))
-    two, one = (read_meta(find_newest_checkpoint(tmp_path / run / "checkpoints")) for run in ("two", "one"))
-    assert two.optimizer_bytes == one.optimizer_bytes > 0
 
 
 @SLOW
