@@ -36,13 +36,16 @@ from raylm.models.quantized_layers import disable_input_quantization
 from raylm.models.remote_code import CODE_GUIDE
 from raylm.models.rope import depends_on_batch
 from raylm.objectives.module import LossModule
-from raylm.objectives.probe import ModelProbe, PackingError
+from raylm.objectives.probe import ModelProbe, PackingError, Verdict
 from raylm.objectives.roles import POLICY, REWARD_MODEL, TEACHER, ModelUse, make_teacher_use
 
 if TYPE_CHECKING:
     from transformers import PretrainedConfig, PreTrainedModel
 
 logger = logging.getLogger(__name__)
+
+_VERDICTS: dict[str, Verdict] = {}
+"""What the probe has found in this process, by `probe_key`."""
 
 
 class PlacedModel(Protocol):
@@ -112,7 +115,12 @@ def choose_training_precision(config: TrainConfig, *, on_gpu: bool, has_bf16: bo
 
 
 def load_checked(
-    use: ModelUse, device: torch.device, precision: str, place: Callable[["PreTrainedModel"], Placed]
+    use: ModelUse,
+    device: torch.device,
+    precision: str,
+    place: Callable[["PreTrainedModel"], Placed],
+    *,
+    probe_key: str | None = None,
 ) -> Placed:
     """Loads a model, places it, and checks its outputs.
 
@@ -121,6 +129,7 @@ def load_checked(
     Args:
         precision: The compute precision.
         place: Gets the result of `load_weights`, and adds adapters, converts it or shards it.
+        probe_key: From `make_probe_key`. If a model with this key has passed the check, its verdict is reused.
 
     Returns:
         The result of `place`.
@@ -129,7 +138,12 @@ def load_checked(
         ModelError: No attention implementation gives the right outputs.
     """
     placed = place(load_weights(use, device, precision))
+    if probe_key in _VERDICTS:
+        _VERDICTS[probe_key].apply(placed.module)
+        return placed
     placed.call(lambda: check_outputs(placed.module, use, device, precision))
+    if probe_key:
+        _VERDICTS[probe_key] = Verdict.read(placed.module)
     return placed
 
 

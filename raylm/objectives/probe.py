@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Self
 
 import numpy as np
 import torch
@@ -28,7 +28,7 @@ from raylm.models.classes import explain_not_decoder_only
 from raylm.models.experts.routers import ExpertChoices
 from raylm.models.remote_code import USE_BUILT_IN, uses_own_model_class
 from raylm.models.rope import depends_on_batch
-from raylm.models.structure import LogitTransform, get_backbone, get_output_layer, unwrap_model
+from raylm.models.structure import LogitTransform, get_backbone, get_logit_transform, get_output_layer, unwrap_model
 from raylm.objectives.base import select_states
 from raylm.objectives.cross_entropy import compute_logits
 from raylm.objectives.module import LossModule
@@ -57,6 +57,30 @@ _FATAL = re.compile(r"CUDA error|Error \[CUDA\]|CUBLAS_STATUS|out of memory|allo
 
 class PackingError(ModelError):
     """A model can't keep the sequences in a micro-batch apart."""
+
+
+@dataclass(frozen=True, slots=True)
+class Verdict:
+    """Everything that probing sets on a module."""
+
+    attention: str
+    logit_transform: LogitTransform
+    packs_sequences: bool
+    shares_prefixes: bool
+
+    @classmethod
+    def read(cls, module: LossModule) -> Self:
+        """Returns the verdict for a module that has passed the probe."""
+        model = unwrap_model(module.model)
+        return cls(get_attention(model), get_logit_transform(model), module.packs_sequences, module.shares_prefixes)
+
+    def apply(self, module: LossModule) -> None:
+        """Sets up another copy of the model as if it had been probed."""
+        model = unwrap_model(module.model)
+        set_attention(model, self.attention)
+        model.logit_transform = self.logit_transform
+        module.packs_sequences = self.packs_sequences
+        module.shares_prefixes = self.shares_prefixes
 
 
 @dataclass(frozen=True, slots=True)

@@ -51,6 +51,7 @@ from raylm.trainer.loop import train_loop
 from raylm.trainer.methods.base import load_method
 from raylm.trainer.model_files import fetch_models
 from raylm.trainer.overview import log_overview
+from raylm.trainer.probe_key import make_probe_key
 from raylm.trainer.strategies.base import Strategy
 from raylm.trainer.strategies.build import build_strategy
 from raylm.trainer.supervisor import HostFound
@@ -108,7 +109,7 @@ def train_worker(
 
     experts_folder = choose_experts_folder(job, host_share, rank=rank, world_size=world_size)
     use = replace(make_policy_use(config), experts_folder=experts_folder)
-    strategy = load_checked(use, device, precision, place_model)
+    strategy = load_checked(use, device, precision, place_model, probe_key=make_probe_key(job, use, device, precision))
     strategy.module.packs_sequences = strategy.is_true_on_all_ranks(strategy.module.packs_sequences)
     strategy.module.shares_prefixes = strategy.is_true_on_all_ranks(strategy.module.shares_prefixes)
     group_size = config.training.sequence_parallel_size

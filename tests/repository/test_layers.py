@@ -53,7 +53,7 @@ DATA_STAGES = [
 TRAINER_STAGES = [
     ("__init__", "supervisor", "first_collective", "model_files"),
     ("job", "channel"),
-    ("host_memory", "strategies"),
+    ("host_memory", "probe_key", "strategies"),
     ("step", "micro_batches"),
     ("callbacks",),
     ("methods",),

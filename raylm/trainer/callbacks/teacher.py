@@ -16,6 +16,7 @@ from raylm.objectives.roles import make_teacher_use
 from raylm.runs.events import Phase
 from raylm.trainer.callbacks.base import Callback, Run
 from raylm.trainer.callbacks.online_reference import add_reference_log_probs
+from raylm.trainer.probe_key import make_probe_key
 from raylm.utils.device import autocast
 
 
@@ -27,8 +28,13 @@ class Teacher(Callback):
         run.show(Phase.LOADING_TEACHER)
         strategy = run.strategy
         use = make_teacher_use(run.config)
+        key = make_probe_key(run.job, use, strategy.device, run.precision)
         self._teacher = load_checked(
-            use, strategy.device, run.precision, lambda model: strategy.place_frozen(model, run.precision)
+            use,
+            strategy.device,
+            run.precision,
+            lambda model: strategy.place_frozen(model, run.precision),
+            probe_key=key,
         )
         # Both models compute the same micro-batches.
         strategy.module.packs_sequences &= strategy.is_true_on_all_ranks(self._teacher.module.packs_sequences)
