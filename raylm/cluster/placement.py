@@ -8,12 +8,12 @@ import logging
 import sys
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, Literal
 
 from raylm.cluster.connection import uses_local_ray
 from raylm.cluster.gpus import check_unused_gpus
-from raylm.cluster.ray_internals import matches_labels
+from raylm.cluster.ray_internals import matches_labels, read_free_resources
 from raylm.errors import ClusterError, join_names
 from raylm.utils.formatting import format_count
 
@@ -151,6 +151,15 @@ class Demand:
         """CPUs, GPUs and custom resources of each process."""
         return {name: amount for name, amount in {**self.resources, **self.placement.resources}.items() if amount}
 
+    def describe(self) -> str:
+        """Returns a text such as `2 workers with 1 CPU and 1 GPU each on nodes with accelerator_type=L4`."""
+        text = format_count(self.count, self.noun)
+        if resources := {name: amount for name, amount in self.resources.items() if amount}:
+            text += f" with {describe_resources(resources)}{' each' if self.count > 1 else ''}"
+        if self.placement.selects_nodes:
+            text += f" on nodes with {self.placement.describe()}"
+        return text
+
 
 @dataclass(frozen=True, slots=True)
 class GpuAddress:
@@ -181,6 +190,12 @@ def list_nodes() -> list[Node]:
 
     alive = [node for node in ray.nodes() if node["Alive"]]
     return [Node(node["Resources"], node["Labels"], node["NodeID"], is_local=uses_local_ray()) for node in alive]
+
+
+def list_free_nodes(nodes: Iterable[Node]) -> list[Node]:
+    """Returns the nodes with only their unreserved resources."""
+    free = read_free_resources()
+    return [replace(node, resources=free.get(node.id, {})) for node in nodes]
 
 
 def can_grow(nodes: Iterable[Node]) -> bool:
@@ -224,7 +239,7 @@ def should_use_gpus(
     return False
 
 
-def plan_replica_gpus(
+def plan_replicas(
     placement: Placement,
     nodes: Sequence[Node],
     *,
@@ -233,8 +248,8 @@ def plan_replica_gpus(
     cpus: float,
     gpus: int,
     use_gpu: bool | Literal["auto"] = "auto",
-) -> bool:
-    """Returns whether inference replicas use GPUs.
+) -> Demand:
+    """Returns what inference replicas reserve. Its `GPU` is 0 if they run on CPUs.
 
     Args:
         noun: What to call a replica in messages.
@@ -248,10 +263,9 @@ def plan_replica_gpus(
         use_gpu = should_use_gpus(placement, nodes, noun=noun, setting="use_gpu")
     resources = {"CPU": cpus, "GPU": gpus if use_gpu else 0}
     remedy = "Lower num_replicas or the replica size, or select other nodes."
-    raise_or_wait(find_shortage([Demand(noun, count, resources, placement, "num_replicas", remedy)], nodes), nodes)
-    if use_gpu:  # if other programs hold the GPUs, Ray waits without saying so
-        logger.info("waiting for %s with %s each", format_count(count, noun), format_count(gpus, "GPU"))
-    return use_gpu
+    demand = Demand(noun, count, resources, placement, "num_replicas", remedy)
+    raise_or_wait(find_shortage([demand], nodes), nodes)
+    return demand
 
 
 def find_shortage(demands: Sequence[Demand], nodes: Sequence[Node]) -> ClusterError | None:

@@ -293,6 +293,16 @@ def read_free_resources() -> dict[str, dict[str, float]]:
     return dict(available_resources_per_node())
 
 
+def has_pending_placement_group() -> bool:
+    """Returns whether one of this job's placement groups is waiting for resources. Ray's table doesn't name a group's
+    job, but the group's ID ends with the job's ID."""
+    import ray
+
+    job_id = ray.get_runtime_context().get_job_id()
+    groups = ray.util.placement_group_table()
+    return any(group["state"] == "PENDING" and group_id.endswith(job_id) for group_id, group in groups.items())
+
+
 def make_controller_callback(report: Callable[[bool], None]) -> "ControllerCallback":
     """Returns a Ray Train callback that tells `report` whether the controller is waiting for workers. It fires several
     times a minute during the wait, whereas public callbacks only fire once the workers have started."""

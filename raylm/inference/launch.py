@@ -8,7 +8,8 @@ from typing import TYPE_CHECKING, Any
 
 from raylm.cluster.connection import connect_to_ray
 from raylm.cluster.node_calls import get_results
-from raylm.cluster.placement import list_nodes, plan_replica_gpus
+from raylm.cluster.placement import list_nodes, plan_replicas
+from raylm.cluster.waiting import describe_wait, has_room
 from raylm.config.engine import count_engine_gpus
 from raylm.config.inference import InferenceConfig
 from raylm.config.score import ScoreConfig
@@ -81,7 +82,7 @@ def make_actor_options(config: InferenceConfig | ScoreConfig) -> dict[str, Any]:
     nodes = list_nodes()
     num_cpus = config.num_cpus or 1  # reserving a CPU for each thread would wait forever beside a server
     num_gpus = count_engine_gpus(config.engine) if isinstance(config, InferenceConfig) else 1
-    use_gpu = plan_replica_gpus(
+    demand = plan_replicas(
         placement,
         nodes,
         noun="replica",
@@ -90,6 +91,9 @@ def make_actor_options(config: InferenceConfig | ScoreConfig) -> dict[str, Any]:
         gpus=num_gpus,
         use_gpu=config.use_gpu,
     )
+    if not has_room(demand):
+        logger.info("%s", describe_wait(demand))
+    use_gpu = demand.resources["GPU"] > 0
     environment = {}
     if isinstance(config, InferenceConfig) and config.backend == "vllm":
         environment = make_engine_environment(config.kv_cache_gib, config.engine, use_gpu=use_gpu)

@@ -5,7 +5,9 @@ import re
 import time
 from typing import TYPE_CHECKING
 
+from raylm.cluster.placement import Demand
 from raylm.cluster.ray_internals import is_serve_running, read_from_cluster, write_to_cluster
+from raylm.cluster.waiting import ResourceWait, describe_wait, has_room
 from raylm.config.serving import ModelArgs, ServeConfig
 from raylm.engines.defaults import log_context_length
 from raylm.errors import ServingError, join_names, last_line
@@ -57,7 +59,7 @@ def submit_application(app: "Application", config: ServeConfig) -> None:
 def wait_for_application(plan: ServePlan, url: str) -> None:
     """Waits until the submitted application is running and responding.
 
-    Logs Serve's messages while it waits, for example that too few CPUs are free, and reports the replicas' activity.
+    Logs Serve's messages while it waits, and reports the replicas' activity or the resources that they're waiting for.
 
     Args:
         url: Includes the route prefix.
@@ -65,17 +67,19 @@ def wait_for_application(plan: ServePlan, url: str) -> None:
     Raises:
         ServingError: Serve reports a failure, or `start_timeout_s` has passed without progress. The message has the
             replica's reason.
+        ClusterError: A replica still has no resources after `start_timeout_s`.
     """
     config = plan.config
     where = plan.models[0].args.model if len(plan.models) == 1 else "models"
     message = ""
-    deadline = time.monotonic() + config.start_timeout_s
+    missing = None
+    wait = ResourceWait(config.start_timeout_s)
     activity = read_from_cluster(_make_activity_key(plan))
-    while time.monotonic() < deadline:
+    while not wait.is_overdue:
         if (latest := read_from_cluster(_make_activity_key(plan))) != activity:
             activity = latest
             report_activity((latest or b"").decode())
-            deadline = time.monotonic() + config.start_timeout_s
+            wait.restart()
         if application := find_application(config.app_name):
             parts = [application.message, *(deployment.message for deployment in application.deployments.values())]
             previous = message
@@ -84,11 +88,33 @@ def wait_for_application(plan: ServePlan, url: str) -> None:
                 raise ServingError(where, extract_failure_reason(message, where))
             if application.status == "RUNNING" and is_ready(url):
                 return
-            if message and message != previous and "to initialize" not in message:  # engines take over 30 s to start
+            was_missing = missing
+            missing = _find_missing_replica(plan, application) if wait.is_long else None
+            if missing and missing != was_missing:
+                report_activity(describe_wait(missing))
+            elif was_missing and not missing:
+                report_activity((activity or b"").decode())
+            is_slow_start = "to initialize" in message  # engines take over 30 s to start
+            if message and message != previous and not (missing or is_slow_start):
                 logger.info("%s", message)
         time.sleep(_POLL_S)
+    if missing:
+        raise wait.make_error(missing)
     problem = f"did not respond or make progress within {config.start_timeout_s:g} s. {message}".strip()
     raise ServingError(where, problem, "If it needs longer, for example to get a new node, raise start_timeout_s.")
+
+
+def _find_missing_replica(plan: ServePlan, application: "ApplicationStatusOverview") -> Demand | None:
+    """Returns a replica that's waiting for resources, if any. Serve only says so in a message, after 30 s, and uses the
+    same words while a runtime environment is being installed."""
+    for model in plan.models:
+        deployment = application.deployments.get(model.deployment)
+        if deployment and "to be scheduled" in deployment.message:
+            resources = {"CPU": model.args.num_cpus, "GPU": model.num_gpus}
+            replica = Demand("replica", 1, resources, model.args.placement, model.args.model, "Or use fewer replicas.")
+            if not has_room(replica):
+                return replica
+    return None
 
 
 def announce_activity(plan: ServePlan, text: str) -> None:

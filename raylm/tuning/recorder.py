@@ -10,8 +10,11 @@ from ray import tune
 from ray.tune.experiment import Trial as TuneTrial
 from ray.tune.logger import JsonLoggerCallback
 
+from raylm.cluster.placement import Demand
+from raylm.cluster.ray_internals import has_pending_placement_group
+from raylm.cluster.waiting import ResourceWait, describe_wait
 from raylm.config.shared import ClusterConfig
-from raylm.errors import ClusterError, DataError, last_line
+from raylm.errors import DataError, last_line
 from raylm.runs.attempts import read_attempts
 from raylm.runs.control import STOP_FILE
 from raylm.runs.progress import ProgressLines, RunProgress
@@ -62,8 +65,9 @@ class TrialRecorder(JsonLoggerCallback):
         self._retries_failed = retry_failed
         self._num_trials = count_trials(configs)
         self._num_failures = 0
-        self._last_active = time.monotonic()
-        self._started = self._last_active - max((trial.sweep_s for trial in self.trials.values()), default=0.0)
+        self._wait = ResourceWait(cluster.start_timeout_s)
+        self._next_trial = self._find_next_trial([])
+        self._started = time.monotonic() - max((trial.sweep_s for trial in self.trials.values()), default=0.0)
         self._running: dict[int, RunProgress] = {}
         self._uploaders: dict[int, list[Uploader]] = {}
         self._reasons: dict[TuneTrial, str] = {}
@@ -110,15 +114,13 @@ class TrialRecorder(JsonLoggerCallback):
         Raises:
             ClusterError: No trial got its resources within the start timeout.
         """
-        idle_s = time.monotonic() - self._last_active
+        self._next_trial = self._find_next_trial(trials)
         if any(trial.status == TuneTrial.RUNNING for trial in trials):
-            self._last_active = time.monotonic()
-        elif self.is_interrupted or (idle_s > _ACTOR_START_S and self._is_over()):
+            self._wait.restart()
+        elif self.is_interrupted or (self._wait.waited_s > _ACTOR_START_S and self._is_over()):
             self.stopper.is_set = True
-        elif idle_s > self.cluster.start_timeout_s:
-            problem = f"the cluster had no room for a trial within {self.cluster.start_timeout_s:.0f} s."
-            remedy = f"See `ray status`, then continue with raylm sweep --resume {self.configs.sweep_dir}."
-            raise ClusterError("resources", problem, remedy)
+        elif self._wait.is_overdue:
+            raise self._wait.make_error(self._next_trial)
         for number, progress in self._running.items():
             self._start_trackers(number, progress)
             if self._is_over():
@@ -202,6 +204,8 @@ class TrialRecorder(JsonLoggerCallback):
             trial, report = best
             details = f"best {self.configs.metric} {report.value:.4g} (trial {trial.number}, step {report.step})"
         lines = [ProgressLine(label, details, *self._estimate_progress(trials))]
+        if self._wait.is_long and self._next_trial.resources and has_pending_placement_group():
+            return ProgressLines("waiting", [*lines, ProgressLine(describe_wait(self._next_trial))])
         for number, run in sorted(self._running.items()):
             (line,) = run.read_lines().lines
             lines.append(replace(line, label=f"trial {number}  {line.label}"))
@@ -237,6 +241,14 @@ class TrialRecorder(JsonLoggerCallback):
         trial.sweep_s = time.monotonic() - self._started
         write_trial(self.configs.sweep_dir, trial)
         self.trials[trial.number] = trial
+
+    def _find_next_trial(self, trials: list[TuneTrial]) -> Demand:
+        """Returns what the next trial's actor needs. With Ray Train, that's nothing: the run waits for its workers."""
+        pending = (trial for trial in trials if trial.status == TuneTrial.PENDING)
+        needed = next((trial.placement_group_factory.required_resources for trial in pending), {})
+        resources = {name: needed[name] for name in ("CPU", "GPU") if name in needed}
+        remedy = f"Then continue with raylm sweep --resume {self.configs.sweep_dir}."
+        return Demand("trial", 1, resources, self.cluster.placement, "resources", remedy)
 
     def _is_over(self) -> bool:
         budget = self.configs.config.budget

@@ -16,7 +16,15 @@ from raylm.user_code.imports import ObjectName, remove_fingerprint
 
 logger = logging.getLogger(__name__)
 
-_MAY_CHANGE = ("budget", "max_concurrent_trials", "resources", "keep", "export_best", "cluster.on_shortage")
+_MAY_CHANGE = (
+    "budget",
+    "max_concurrent_trials",
+    "resources",
+    "keep",
+    "export_best",
+    "cluster.on_shortage",
+    "cluster.start_timeout_s",
+)
 """Settings that may change when a sweep is resumed. Training settings can't, because trials must be comparable."""
 
 

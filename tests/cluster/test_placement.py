@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from raylm.cluster.placement import NODE_GROUP, Node, Placement, PlacementStrategy, plan_replica_gpus
+from raylm.cluster.placement import NODE_GROUP, Node, Placement, PlacementStrategy, plan_replicas
 from raylm.config.generate import GenerateConfig
 from raylm.config.load import load_config
 from raylm.errors import ClusterError, ConfigError
@@ -22,7 +22,8 @@ def load(*overrides: str) -> GenerateConfig:
 
 
 def plan(*overrides: str, count: int = 1, gpus: int = 1, nodes: list[Node] = NODES) -> bool:
-    return plan_replica_gpus(load(*overrides).placement, nodes, noun="engine", count=count, cpus=1, gpus=gpus)
+    demand = plan_replicas(load(*overrides).placement, nodes, noun="engine", count=count, cpus=1, gpus=gpus)
+    return demand.resources["GPU"] > 0
 
 
 @pytest.mark.parametrize(
@@ -112,7 +113,7 @@ def test_a_cluster_that_has_no_gpu_yet_needs_a_choice() -> None:
     nodes = [Node({"CPU": 4}, {NODE_GROUP: "head"})]
     options: dict[str, Any] = {"noun": "engine", "count": 1, "cpus": 1, "gpus": 1}
     with pytest.raises(ClusterError) as caught:
-        plan_replica_gpus(Placement(), nodes, **options)
+        plan_replicas(Placement(), nodes, **options)
     assert caught.value.where == "use_gpu"
     for use_gpu in (True, False):
-        assert plan_replica_gpus(Placement(), nodes, use_gpu=use_gpu, **options) == use_gpu
+        assert plan_replicas(Placement(), nodes, use_gpu=use_gpu, **options).resources["GPU"] == use_gpu

@@ -155,6 +155,7 @@ def test_the_start_times_out_only_once_progress_stalls(served_model_dir: Path, m
 
     clock = SimpleNamespace(monotonic=lambda: 60 * minutes, sleep=download_for_a_minute)
     monkeypatch.setattr("raylm.serving.status.time", clock)
+    monkeypatch.setattr("raylm.cluster.waiting.time", clock)
     with pytest.raises(ServingError, match="start_timeout_s"):
         wait_for_application(plan, "")
     assert minutes == 40

@@ -2,11 +2,13 @@
 
 import json
 from pathlib import Path
+from types import ModuleType
 from typing import Any
 from unittest import mock
 
 import pytest
 from ray.exceptions import ActorDiedError
+from ray.tune import PlacementGroupFactory
 from ray.tune.experiment import Trial as TuneTrial
 
 from raylm.errors import ClusterError, DataError, TrainingError
@@ -22,6 +24,7 @@ from raylm.tuning.recorder import TrialRecorder
 from raylm.tuning.trainable import TrialFailedError, describe_trial_failure
 from raylm.tuning.trials import Trial, TrialState, read_trials, write_trial
 from tests.support.conversations import PAIRS, WriteDataset
+from tests.support.waiting import wait_until
 from tests.trainer.support import make_attempt
 from tests.tuning.support import (
     SIGNS,
@@ -186,6 +189,33 @@ def test_an_interrupted_sweep_ends_after_its_running_trials(tmp_path: Path) -> N
     assert not recorder.stopper.stop_all()
     recorder.on_step_end(0, [])
     assert recorder.stopper.stop_all()
+
+
+@pytest.mark.integration
+def test_a_sweep_says_what_it_waits_for_unless_its_actor_is_only_starting(
+    ray_cluster: ModuleType, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raylm.cluster.waiting.SHORT_WAIT_S", 0)
+    recorder = make_recorder(make_trial_configs(tmp_path))
+    resources = PlacementGroupFactory([{"CPU": 4}])
+    trial = LoggedTrial("trial", stub=True, placement_group_factory=resources)
+    trial.create_placement_group_factory()
+    recorder.on_step_end(0, [trial])
+
+    def read_lines() -> list[str]:
+        return [str(line) for line in recorder.describe_progress().lines[1:]]
+
+    other = resources.to_placement_group()
+    assert other.wait(60)
+    own = resources.to_placement_group()
+    try:
+        wait_until(lambda: read_lines() == ["waiting for 1 trial with 4 CPUs"], "it says so")
+        ray_cluster.util.remove_placement_group(other)
+        assert own.wait(60)
+        assert read_lines() == []
+    finally:
+        for group in (other, own):
+            ray_cluster.util.remove_placement_group(group)
 
 
 def test_a_sweep_gives_up_if_no_trial_starts_in_time(tmp_path: Path) -> None:

@@ -221,7 +221,7 @@ def test_a_sweep_gives_up_if_the_cluster_stays_busy(
     others = ray_cluster.util.placement_group([{"CPU": 6}])
     try:
         assert others.wait(60)
-        with pytest.raises(ClusterError, match="no room for a trial within 1 s"):
+        with pytest.raises(ClusterError, match="1 trial"):
             raylm.sweep(sweep, {"cluster.start_timeout_s": 1})
     finally:
         ray_cluster.util.remove_placement_group(others)

@@ -13,12 +13,12 @@ from raylm.cluster.placement import (
     Node,
     Placement,
     find_shortage,
+    list_free_nodes,
     list_nodes,
     raise_or_wait,
     should_use_gpus,
     sum_resource,
 )
-from raylm.cluster.ray_internals import read_free_resources
 from raylm.config.engine import count_engine_gpus
 from raylm.config.shared import ClusterConfig
 from raylm.config.train import TrainConfig
@@ -45,7 +45,7 @@ def find_resources(config: TrainConfig) -> Resources:
     if not is_connected():
         return Resources(threads=threads)
     nodes = list_nodes()
-    resources = replace(plan_resources(config, nodes, _list_free_nodes(nodes)), threads=threads)
+    resources = replace(plan_resources(config, nodes, list_free_nodes(nodes)), threads=threads)
     if uses_local_ray() and config.cluster.cpus_per_worker is None:
         # The worker's threads still use all cores, but reserving them would make a concurrent run wait.
         resources = replace(resources, cpus_per_worker=1)
@@ -69,7 +69,7 @@ def plan_resources(config: TrainConfig, nodes: Sequence[Node], free_nodes: Seque
     num_workers = (cluster.min_workers, cluster.max_workers) if cluster.is_elastic else cluster.max_workers
     resources = divide_gpus(config, Resources(num_workers, per_worker, use_gpu), nodes)
     shortage = _find_worker_shortage(cluster, resources, nodes)
-    demands = [_make_worker_demand(cluster, resources), *list_rollout_demands(config, resources)]
+    demands = [make_worker_demand(cluster, resources), *list_rollout_demands(config, resources)]
     raise_or_wait(shortage or find_shortage(demands, nodes), nodes)
     return resources
 
@@ -143,16 +143,11 @@ def limit_workers(placement: Placement, resources: Resources, maximum: int, num_
     nodes = list_nodes()
     if not placement.selects_nodes:
         return count_workers(nodes)
-    return min(count_workers(nodes), num_running + count_workers(_list_free_nodes(nodes)))
+    return min(count_workers(nodes), num_running + count_workers(list_free_nodes(nodes)))
 
 
-def _list_free_nodes(nodes: Sequence[Node]) -> list[Node]:
-    """Returns the nodes with only their unreserved resources."""
-    free = read_free_resources()
-    return [replace(node, resources=free.get(node.id, {})) for node in nodes]
-
-
-def _make_worker_demand(cluster: ClusterConfig, resources: Resources) -> Demand:
+def make_worker_demand(cluster: ClusterConfig, resources: Resources) -> Demand:
+    """Returns the workers that a run needs before it can start."""
     remedy = "Reduce num_workers or cpus_per_worker, or use a larger cluster."
     if resources.use_gpu:
         remedy = "Reduce the number of workers, or set use_gpu=false."
@@ -162,7 +157,7 @@ def _make_worker_demand(cluster: ClusterConfig, resources: Resources) -> Demand:
 
 def _find_worker_shortage(cluster: ClusterConfig, resources: Resources, nodes: Sequence[Node]) -> ClusterError | None:
     """Returns an error if the workers do not fit, or leave no CPU for the data."""
-    if shortage := find_shortage([_make_worker_demand(cluster, resources)], nodes):
+    if shortage := find_shortage([make_worker_demand(cluster, resources)], nodes):
         return shortage
     needed = cluster.min_workers * resources.cpus_per_worker + 1
     total = sum_resource(nodes, "CPU")

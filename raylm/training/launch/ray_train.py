@@ -12,7 +12,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from raylm.cluster.connection import WORKER_ENVIRONMENT, is_on_cluster, quiet_ray, uses_local_ray
-from raylm.cluster.placement import describe_resources
 from raylm.cluster.ray_internals import (
     is_preempted,
     keep_sigint_handler,
@@ -20,6 +19,7 @@ from raylm.cluster.ray_internals import (
     make_controller_callback,
     skip_placement_group_cleaner,
 )
+from raylm.cluster.waiting import SHORT_WAIT_S, ResourceWait, describe_wait
 from raylm.config.train import TrainConfig
 from raylm.errors import ClusterError, RunDirError, TrainingError
 from raylm.runs.checkpoints.layout import find_newest_checkpoint, read_meta
@@ -45,13 +45,13 @@ from raylm.training.launch.nodes import (
     count_cpus,
     limit_workers,
     make_unshared_error,
+    make_worker_demand,
     open_port,
     read_node_resources,
     wait_for_results,
 )
 from raylm.training.launch.startup import import_model_code
 from raylm.utils.environment import set_default_variables
-from raylm.utils.formatting import format_count
 
 if TYPE_CHECKING:
     from ray.train import Result, UserCallback
@@ -59,10 +59,13 @@ if TYPE_CHECKING:
 
     from raylm.trainer.data import WorkerData
 
-_SHORT_WAIT_S = 10.0
-"""How long a run waits for resources before it says so."""
-_CONTROLLER_ENVIRONMENT = {"RAY_TRAIN_HEALTH_CHECK_INTERVAL_S": "0.5"}
-"""Polls faster than Ray Train's default of 2 s, because ending a run takes two polls: the last report and the exit."""
+_CONTROLLER_ENVIRONMENT = {
+    # Ray Train's default is 2 s, and ending a run takes two polls: the last report and the exit.
+    "RAY_TRAIN_HEALTH_CHECK_INTERVAL_S": "0.5",
+    # The controller blocks this long for resources, then calls `_WorkerWait` and asks again. Starting the workers'
+    # processes doesn't count.
+    "RAY_TRAIN_WORKER_GROUP_START_TIMEOUT_S": str(SHORT_WAIT_S),
+}
 
 
 def train_func(train_loop_config: dict[str, Any]) -> WorkerResult:
@@ -117,7 +120,7 @@ def configure_trainer(job: WorkerJob, data: "WorkerData", channel: Channel) -> d
 
     cluster = job.config.cluster
     placement = cluster.placement
-    start_timeout = _StartTimeout(job, channel)
+    wait = _WorkerWait(job, channel)
     return {
         "train_loop_config": {"job": job, "data": ray.put(data), "supervisor": channel.supervisor},
         "scaling_config": train.ScalingConfig(
@@ -135,7 +138,7 @@ def configure_trainer(job: WorkerJob, data: "WorkerData", channel: Channel) -> d
             storage_path=str(job.run_dir.ray),
             worker_runtime_env={"env_vars": WORKER_ENVIRONMENT},
             failure_config=train.FailureConfig(max_failures=cluster.max_failures),
-            callbacks=[_stop_on_non_retryable_errors(job, channel), make_controller_callback(start_timeout.update)],
+            callbacks=[_stop_on_non_retryable_errors(job, channel), make_controller_callback(wait.update)],
         ),
     }
 
@@ -208,44 +211,32 @@ def _stop_on_non_retryable_errors(job: WorkerJob, channel: Channel) -> "UserCall
     return StopOnNonRetryableErrors()
 
 
-class _StartTimeout:
-    """Reports which resources a run waits for, and ends it after `cluster.start_timeout_s`. By default, Ray Train waits
-    forever. Runs in Ray Train's controller."""
+class _WorkerWait:
+    """Follows a run's waits for its workers' resources. Runs in Ray Train's controller."""
 
     def __init__(self, job: WorkerJob, channel: Channel) -> None:
-        resources = job.resources
-        cluster = job.config.cluster
-        self._needed = (
-            f"{format_count(cluster.min_workers, 'worker')} with {describe_resources(resources.per_worker)} each"
-        )
-        if cluster.placement.selects_nodes:
-            self._needed += f" on nodes with {cluster.placement.describe()}"
-        self._timeout_s = cluster.start_timeout_s
+        self._workers = make_worker_demand(job.config.cluster, job.resources)
+        self._timeout_s = job.config.cluster.start_timeout_s
         self._channel = channel
+        self._wait: ResourceWait | None = None
         self._is_reported = False
-        self.waiting_since: float | None = None
 
     def update(self, is_waiting: bool) -> None:
         """Raises ClusterError if the run has waited for too long, or was asked to stop while it waits."""
         request = self._channel.poll()  # also keeps `silent_s` up to date
         if not is_waiting:
-            self.waiting_since = None
+            self._wait = None
             self._is_reported = False
             return
-        self.waiting_since = self.waiting_since or time.monotonic()
-        waited_s = time.monotonic() - self.waiting_since
-        if waited_s > self._timeout_s:
-            raise ClusterError(
-                "cluster.num_workers",
-                f"the cluster had no free resources for {self._needed} within {self._timeout_s:.0f} s.",
-                "See `ray status`. Use fewer or smaller workers, or a larger start_timeout_s.",
-            )
-        if waited_s > _SHORT_WAIT_S and request is Request.STOP:
-            problem = f"the run was asked to stop while waiting for {self._needed}."
-            raise ClusterError("cluster.num_workers", problem, "Continue with resume=auto.")
-        if waited_s > _SHORT_WAIT_S and not self._is_reported:
+        self._wait = self._wait or ResourceWait(self._timeout_s)
+        if self._wait.is_overdue:
+            raise self._wait.make_error(self._workers)
+        if self._wait.is_long and request is Request.STOP:
+            problem = f"the run was asked to stop while {describe_wait(self._workers)}."
+            raise ClusterError(self._workers.where, problem, "Continue with resume=auto.")
+        if self._wait.is_long and not self._is_reported:
             self._is_reported = True
-            self._channel.send(PhaseStart(Phase.WAITING_FOR_WORKERS, f"waiting for {self._needed}"))
+            self._channel.send(PhaseStart(Phase.WAITING_FOR_WORKERS, describe_wait(self._workers)))
 
 
 def _configure_process_group(config: TrainConfig, resources: Resources) -> "TorchConfig":

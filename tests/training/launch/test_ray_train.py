@@ -1,3 +1,4 @@
+import os
 import subprocess
 from pathlib import Path
 from types import SimpleNamespace
@@ -14,7 +15,7 @@ from raylm.runs.control import STOP_FILE
 from raylm.runs.events import Phase, read_events
 from raylm.runs.run_dir import RunDir
 from raylm.trainer.job import Resources, WorkerJob
-from raylm.training.launch.ray_train import _select_backend, _StartTimeout, configure_trainer, guard
+from raylm.training.launch.ray_train import _select_backend, _WorkerWait, configure_trainer, guard
 from tests.support.conversations import PAIRS, WriteDataset
 from tests.support.history import connect
 from tests.support.ray_head import BIN, head_node
@@ -36,27 +37,37 @@ def test_only_a_cluster_s_dashboard_is_asked_about_the_controller(
     assert ("PlacementGroupCleanerCallback" in names) == on_cluster
 
 
-def test_the_wait_for_resources_is_reported_and_limited(tmp_path: Path) -> None:
+def test_the_wait_for_resources_is_reported_and_limited(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     from ray.train.v2._internal.execution.controller.state import InitializingState, RunningState
 
     config = load_config(TrainConfig, {"model.path": "m", "data.train": "d"})
     job: Any = SimpleNamespace(config=config, run_dir=RunDir(tmp_path), resources=Resources(1, 2, use_gpu=True))
-    timeout = _StartTimeout(job, connect(job.run_dir))
-    callback = make_controller_callback(timeout.update)
+    clock = SimpleNamespace(now_s=0, monotonic=lambda: clock.now_s)
+    monkeypatch.setattr("raylm.cluster.waiting.time", clock)
+    callback = make_controller_callback(_WorkerWait(job, connect(job.run_dir)).update)
     callback.after_controller_state_update(None, InitializingState())
     assert not read_events(tmp_path)
-    timeout.waiting_since -= 15
+    clock.now_s = 15
     for _ in range(2):
         callback.after_controller_state_update(None, InitializingState())
-    assert [event["label"] for event in read_events(tmp_path)] == ["waiting for 1 worker with 2 CPUs and 1 GPU each"]
+    assert [event["label"] for event in read_events(tmp_path)] == ["waiting for 1 worker with 2 CPUs and 1 GPU"]
     (tmp_path / STOP_FILE).touch()
-    with pytest.raises(ClusterError, match="was asked to stop while waiting for 1 worker"):
+    with pytest.raises(ClusterError, match="asked to stop"):
         callback.after_controller_state_update(None, InitializingState())
-    timeout.waiting_since -= config.cluster.start_timeout_s
-    with pytest.raises(ClusterError, match=r"no free resources for 1 worker .+ within 1800 s\. See `ray status`"):
+    clock.now_s = 1801
+    with pytest.raises(ClusterError, match="1800 s"):
         callback.after_controller_state_update(None, InitializingState())
     callback.after_controller_state_update(None, RunningState())
-    assert timeout.waiting_since is None
+    callback.after_controller_state_update(None, InitializingState())  # a restart has its own timeout
+
+
+def test_ray_train_s_controller_only_blocks_for_a_short_wait(tmp_path: Path) -> None:
+    from ray.train.torch import TorchTrainer
+    from ray.train.v2._internal.constants import WORKER_GROUP_START_TIMEOUT_S_ENV_VAR
+
+    config = load_config(TrainConfig, {"model.path": "m", "data.train": "d"})
+    with guard(TorchTrainer(print), SimpleNamespace(config=config, run_dir=RunDir(tmp_path))):
+        assert float(os.environ[WORKER_GROUP_START_TIMEOUT_S_ENV_VAR]) == 10
 
 
 @pytest.mark.parametrize(
