@@ -244,8 +244,8 @@ class TrialRecorder(JsonLoggerCallback):
 
     def _find_next_trial(self, trials: list[TuneTrial]) -> Demand:
         """Returns what the next trial's actor needs. With Ray Train, that's nothing: the run waits for its workers."""
-        pending = (trial for trial in trials if trial.status == TuneTrial.PENDING)
-        needed = next((trial.placement_group_factory.required_resources for trial in pending), {})
+        pending = [trial for trial in trials if trial.status == TuneTrial.PENDING]
+        needed = pending[0].placement_group_factory.required_resources if pending else {}
         resources = {name: needed[name] for name in ("CPU", "GPU") if name in needed}
         remedy = f"Then continue with raylm sweep --resume {self.configs.sweep_dir}."
         return Demand("trial", 1, resources, self.cluster.placement, "resources", remedy)

@@ -4,6 +4,7 @@ import contextlib
 import os
 import re
 import socket
+import threading
 import time
 from collections.abc import Iterator
 from dataclasses import replace
@@ -66,6 +67,8 @@ _CONTROLLER_ENVIRONMENT = {
     # processes doesn't count.
     "RAY_TRAIN_WORKER_GROUP_START_TIMEOUT_S": str(SHORT_WAIT_S),
 }
+_PLACED_AFTER_S = SHORT_WAIT_S + 2
+"""A controller that has been silent for this long has its resources. It calls no callback until the workers run."""
 
 
 def train_func(train_loop_config: dict[str, Any]) -> WorkerResult:
@@ -212,7 +215,8 @@ def _stop_on_non_retryable_errors(job: WorkerJob, channel: Channel) -> "UserCall
 
 
 class _WorkerWait:
-    """Follows a run's waits for its workers' resources. Runs in Ray Train's controller."""
+    """Follows a run's waits for its workers' resources. Runs in Ray Train's controller, which pickles it for the
+    workers, so it can't hold a thread."""
 
     def __init__(self, job: WorkerJob, channel: Channel) -> None:
         self._workers = make_worker_demand(job.config.cluster, job.resources)
@@ -220,10 +224,12 @@ class _WorkerWait:
         self._channel = channel
         self._wait: ResourceWait | None = None
         self._is_reported = False
+        self._num_updates = 0
 
     def update(self, is_waiting: bool) -> None:
         """Raises ClusterError if the run has waited for too long, or was asked to stop while it waits."""
         request = self._channel.poll()  # also keeps `silent_s` up to date
+        self._num_updates += 1
         if not is_waiting:
             self._wait = None
             self._is_reported = False
@@ -237,6 +243,15 @@ class _WorkerWait:
         if self._wait.is_long and not self._is_reported:
             self._is_reported = True
             self._channel.send(PhaseStart(Phase.WAITING_FOR_WORKERS, describe_wait(self._workers)))
+        if self._is_reported:
+            timer = threading.Timer(_PLACED_AFTER_S, self._report_if_placed, [self._num_updates])
+            timer.daemon = True
+            timer.start()
+
+    def _report_if_placed(self, num_updates: int) -> None:
+        if num_updates == self._num_updates:
+            self._is_reported = False
+            self._channel.send(PhaseStart(Phase.STARTING_WORKERS))
 
 
 def _configure_process_group(config: TrainConfig, resources: Resources) -> "TorchConfig":

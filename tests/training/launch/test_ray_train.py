@@ -3,9 +3,11 @@ import subprocess
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 
 import pytest
 import torch
+from ray import cloudpickle
 
 from raylm.cluster.ray_internals import make_controller_callback
 from raylm.config.load import load_config
@@ -14,6 +16,7 @@ from raylm.errors import ClusterError, TrainingError
 from raylm.runs.control import STOP_FILE
 from raylm.runs.events import Phase, read_events
 from raylm.runs.run_dir import RunDir
+from raylm.trainer.channel import Channel
 from raylm.trainer.job import Resources, WorkerJob
 from raylm.training.launch.ray_train import _select_backend, _WorkerWait, configure_trainer, guard
 from tests.support.conversations import PAIRS, WriteDataset
@@ -51,6 +54,11 @@ def test_the_wait_for_resources_is_reported_and_limited(tmp_path: Path, monkeypa
     for _ in range(2):
         callback.after_controller_state_update(None, InitializingState())
     assert [event["label"] for event in read_events(tmp_path)] == ["waiting for 1 worker with 2 CPUs and 1 GPU"]
+    monkeypatch.setattr("raylm.training.launch.ray_train._PLACED_AFTER_S", 0)
+    callback.after_controller_state_update(None, InitializingState())
+    wait_until(lambda: read_events(tmp_path)[-1]["phase"] == Phase.STARTING_WORKERS, "it no longer says that it waits")
+    with mock.patch.object(Channel, "__reduce__", return_value=(str, ())):  # its supervisor would be an actor
+        cloudpickle.dumps(callback)  # as Ray Train does for the workers
     (tmp_path / STOP_FILE).touch()
     with pytest.raises(ClusterError, match="asked to stop"):
         callback.after_controller_state_update(None, InitializingState())
