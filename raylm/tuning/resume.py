@@ -24,6 +24,7 @@ _MAY_CHANGE = (
     "keep",
     "export_best",
     "cluster.on_shortage",
+    "cluster.start_timeout_s",
 )
 """Settings that may change when a sweep is resumed. Training settings can't, because trials must be comparable."""
 

@@ -17,7 +17,7 @@ from pathlib import Path
 from ray.tune import Trainable
 
 from raylm.cluster.connection import WORKER_ENVIRONMENT, quiet_ray
-from raylm.errors import DivergenceError, RaylmError, TrainingError
+from raylm.errors import ClusterError, DivergenceError, RaylmError, TrainingError
 from raylm.runs.attempts import read_attempts
 from raylm.runs.checkpoints.layout import find_newest_step
 from raylm.runs.control import REQUESTED, STOP_FILE
@@ -112,7 +112,9 @@ class SweepTrial(Trainable):
                     trial, self._configs, self._data, self._resources, self._machines
                 )
                 self._running.advance()
-        except Exception as error:  # either way, Tune replaces the actor, whose GPU may be in a bad state
+        except Exception as error:  # once it's raised again, Tune replaces the actor, whose GPU may be in a bad state
+            if isinstance(error, ClusterError) and (run_dir / STOP_FILE).exists():
+                return  # it was stopped while waiting for its workers, and can resume
             if find_non_retryable_error([error]):
                 kind = TrialDivergedError if isinstance(error, DivergenceError) else TrialFailedError
                 raise kind(describe_trial_failure(error)) from error

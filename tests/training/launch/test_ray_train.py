@@ -2,9 +2,11 @@ import subprocess
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 
 import pytest
 import torch
+from ray import cloudpickle
 
 from raylm.cluster.ray_internals import make_controller_callback
 from raylm.config.load import load_config
@@ -13,8 +15,9 @@ from raylm.errors import ClusterError, TrainingError
 from raylm.runs.control import STOP_FILE
 from raylm.runs.events import Phase, read_events
 from raylm.runs.run_dir import RunDir
+from raylm.trainer.channel import Channel
 from raylm.trainer.job import Resources, WorkerJob
-from raylm.training.launch.ray_train import _select_backend, _StartTimeout, configure_trainer, guard
+from raylm.training.launch.ray_train import _select_backend, _WorkerWait, configure_trainer, guard
 from tests.support.conversations import PAIRS, WriteDataset
 from tests.support.history import connect
 from tests.support.ray_head import BIN, head_node
@@ -36,27 +39,34 @@ def test_only_a_cluster_s_dashboard_is_asked_about_the_controller(
     assert ("PlacementGroupCleanerCallback" in names) == on_cluster
 
 
-def test_the_wait_for_resources_is_reported_and_limited(tmp_path: Path) -> None:
+@pytest.mark.parametrize("is_full", [False, True])
+def test_the_wait_for_resources_is_reported_and_limited(
+    is_full: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     from ray.train.v2._internal.execution.controller.state import InitializingState, RunningState
 
     config = load_config(TrainConfig, {"model.path": "m", "data.train": "d"})
     job: Any = SimpleNamespace(config=config, run_dir=RunDir(tmp_path), resources=Resources(1, 2, use_gpu=True))
-    timeout = _StartTimeout(job, connect(job.run_dir))
-    callback = make_controller_callback(timeout.update)
+    clock = SimpleNamespace(now_s=0, monotonic=lambda: clock.now_s)
+    monkeypatch.setattr("raylm.cluster.waiting.time", clock)
+    monkeypatch.setattr("raylm.training.launch.ray_train.has_room", lambda demand: not is_full)
+    callback = make_controller_callback(_WorkerWait(job, connect(job.run_dir)).update)
     callback.after_controller_state_update(None, InitializingState())
-    assert not read_events(tmp_path)
-    timeout.waiting_since -= 15
+    assert len(read_events(tmp_path)) == is_full
+    clock.now_s = 15
     for _ in range(2):
         callback.after_controller_state_update(None, InitializingState())
-    assert [event["label"] for event in read_events(tmp_path)] == ["waiting for 1 worker with 2 CPUs and 1 GPU each"]
+    assert [event["label"] for event in read_events(tmp_path)] == ["waiting for 1 worker with 2 CPUs and 1 GPU"]
+    with mock.patch.object(Channel, "__reduce__", return_value=(str, ())):  # its supervisor would be an actor
+        cloudpickle.dumps(callback)  # as Ray Train does for the workers
     (tmp_path / STOP_FILE).touch()
-    with pytest.raises(ClusterError, match="was asked to stop while waiting for 1 worker"):
+    with pytest.raises(ClusterError, match="asked to stop"):
         callback.after_controller_state_update(None, InitializingState())
-    timeout.waiting_since -= config.cluster.start_timeout_s
-    with pytest.raises(ClusterError, match=r"no free resources for 1 worker .+ within 1800 s\. See `ray status`"):
+    clock.now_s = 1801
+    with pytest.raises(ClusterError, match="1800 s"):
         callback.after_controller_state_update(None, InitializingState())
     callback.after_controller_state_update(None, RunningState())
-    assert timeout.waiting_since is None
+    callback.after_controller_state_update(None, InitializingState())  # a restart has its own timeout
 
 
 @pytest.mark.parametrize(
