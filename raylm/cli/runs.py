@@ -11,6 +11,7 @@ from typing import Any
 import raylm
 from raylm.cli.arguments import Commands, StoreOnce, add_command
 from raylm.errors import ConfigError, NotExportedError, suggest_name
+from raylm.runs.best import follow_best
 from raylm.storage.filesystem import get_scheme
 from raylm.storage.remote_path import parse_path
 from raylm.storage.urls import to_local_path
@@ -168,7 +169,7 @@ def _list_runs(options: Namespace) -> None:
 
     folder = parse_path(options.folder) if get_scheme(options.folder) else to_local_path(options.folder)
     if options.of:
-        run, step = find_origin(parse_path(options.of), folder)
+        run, step = find_origin(follow_best(parse_path(options.of)), folder)
         print(json.dumps({"run_dir": str(run), "step": step}) if options.json else f"{run}  step {step}")
         return
     if options.sort not in SORT_KEYS:

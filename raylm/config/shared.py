@@ -1,11 +1,13 @@
 """The `run`, `model` and `cluster` sections."""
 
+import posixpath
 from typing import Annotated, Any, Literal, Self
 
 from pydantic import Field, model_validator
 
 from raylm.config.base import BaseConfig, Location, Mark
 from raylm.config.placement import WorkerPlacementConfig
+from raylm.storage.filesystem import get_object_key, get_scheme, with_key
 
 Attention = Literal[
     "auto",
@@ -24,9 +26,9 @@ class RunConfig(BaseConfig):
     """Output folder and random seed of a run."""
 
     output: Location = Field(default="auto", min_length=1)
-    """The run's folder, such as `$SCRATCH/runs/a`. On a cluster, every node needs access to it. `auto`: a new folder in
-    runs/ or `run.storage_path`, named after the model and data. With `resume=auto`, that name never gets a number, so
-    the same command continues the same run."""
+    """The run's folder, such as `$SCRATCH/runs/a`. On a cluster, use a folder that all nodes share, or a URI such as
+    `s3://bucket/runs/a`. `auto`: a new folder in runs/ or `run.storage_path`, named after the model and data. With
+    `resume=auto`, that name never gets a number, so the same command continues the same run."""
     storage_path: Location | None = None
     """Absolute path that a relative `output` is resolved against. Default: the current folder. With a URI such as
     `s3://bucket/runs`, the whole run is stored there, so nodes don't need a shared file system."""
@@ -34,6 +36,18 @@ class RunConfig(BaseConfig):
     """Random seed for data order, dropout and newly initialized weights."""
     overwrite: bool = False
     """Delete any earlier run in `output` first. Only files that raylm wrote are deleted."""
+
+    @model_validator(mode="before")
+    @classmethod
+    def split_uri(cls, values: Any) -> Any:
+        """Reads a URI in `output` as a name below `storage_path`."""
+        output = values.get("output") if isinstance(values, dict) else None
+        if not (isinstance(output, str) and get_scheme(output)):
+            return values
+        folder, name = posixpath.split(get_object_key(output).strip("/"))
+        if not name:
+            raise ValueError("output is a whole bucket. Add a name for the run, or set storage_path instead")
+        return values | {"storage_path": with_key(output, folder), "output": name}
 
 
 class RopeConfig(BaseConfig):

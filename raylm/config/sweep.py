@@ -20,7 +20,7 @@ from pydantic import (
 )
 
 from raylm.cluster.ray_internals import read_tune_arguments
-from raylm.config.base import BaseConfig, LocalPath, ValueT, name_objects
+from raylm.config.base import BaseConfig, LocalPath, Location, ValueT, name_objects
 from raylm.config.metrics import infer_metric_mode
 from raylm.config.placement import WorkerPlacementConfig
 from raylm.config.search_space import (
@@ -209,9 +209,10 @@ class SweepConfig(BaseConfig):
     """Training configuration that all trials share: a YAML file or a mapping."""
     set: DottedSettings = {}
     """Overrides for `base`, by dotted key. On the command line, just pass `key=value`."""
-    output: LocalPath = Field(default="auto", min_length=1)
-    """Folder for trials, results and the best checkpoint. On a cluster, all nodes need access to it. `auto`: the first
-    unused of runs/sweep, runs/sweep-2, and so on."""
+    output: Location = Field(default="auto", min_length=1)
+    """Folder for trials, results and the best checkpoint. On a cluster, use a folder that all nodes share, or a URI
+    such as `s3://bucket/sweeps/a`. A relative one is below `run.storage_path` if that's set. `auto`: the first unused
+    of runs/sweep, runs/sweep-2, and so on."""
     space: Space = {}
     """Search space, mapping dotted training settings to the values to try. In a list of alternatives, the first whose
     `when` matches is used. On the command line, `optimizer=[adamw,lion]` adds a setting too."""

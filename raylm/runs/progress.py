@@ -27,6 +27,7 @@ from raylm.runs.events import (
     Phase,
     PhaseStart,
     TrainingStart,
+    get_unix_time,
     parse_event,
 )
 from raylm.runs.metrics import METRICS_FILE, JsonLine, JsonlTail
@@ -186,6 +187,7 @@ class RunProgress:
         self.has_begun = False
         """Whether an attempt has passed its checks since then."""
         self._is_trial = trial is not None
+        self._opened = get_unix_time()
         self._events = JsonlTail(run_dir / EVENTS_FILE, from_start=False)
         self._metrics = JsonlTail(run_dir / METRICS_FILE, from_start=False)
         self._start = JsonlTail(RunDir(run_dir).start / EVENTS_FILE, from_start=True)
@@ -211,6 +213,8 @@ class RunProgress:
         """Returns the progress in one line. Logs the mean loss after each tenth of the run, and each evaluation."""
         metrics = self._metrics.read()  # before the events, which have the first step of these metrics
         for event in map(parse_event, [*self._start.read(), *self._events.read()]):
+            if self._is_trial and event.time < self._opened:  # a stored trial's history reappears when it starts
+                continue
             if isinstance(event, Message) and not (event.info and self._is_trial):
                 self._worker_log.show(event)
             elif isinstance(event, PhaseStart):

@@ -20,6 +20,7 @@ from raylm.models.files.folder import is_adapter, is_gguf
 from raylm.models.lora.files import read_adapter_config
 from raylm.models.resolved import Ancestor, ResolvedModel
 from raylm.runs.attempts import Attempt, read_attempts
+from raylm.runs.best import BEST, follow_best
 from raylm.runs.checkpoints.layout import check_not_checkpoint, find_newest_step, format_export_command
 from raylm.runs.events import read_start_time
 from raylm.runs.fingerprint import fingerprint_adapter, fingerprint_model
@@ -110,13 +111,14 @@ def resolve_models(config: ConfigT) -> ConfigT:
 
 def _find_model_folder(path: AnyPath) -> AnyPath | None:
     """Returns the folder with a model's or an adapter's files, or None if there isn't one."""
+    path = follow_best(path)
     if isinstance(path, Path) and not path.is_dir():
         return None
-    for folder in (path, *(path / name for name in _MODEL_FOLDERS)):
+    for folder in map(follow_best, (path, *(path / name for name in _MODEL_FOLDERS))):
         if any((folder / file).is_file() for file in MODEL_CONFIGS):
             # A sweep's link leads to its best run, but a link to a larger disk would lead out of the run.
             return folder.parent.resolve() / folder.name if isinstance(folder, Path) else folder
-    for run, step in ((path, None), (path / "best", "best")):
+    for run, step in ((path, None), (follow_best(path / BEST), "best")):
         if (run / "checkpoints").is_dir():
             remedy = f"Export it first: {format_export_command(run, step)}"
             raise NotExportedError(str(path), "has no exported model yet.", remedy)

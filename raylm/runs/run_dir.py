@@ -309,7 +309,7 @@ def locate_run_dir(config: TrainConfig) -> Path:
     if path.is_absolute():
         return path
     if config.run.storage_path and get_scheme(config.run.storage_path):
-        return _get_local_base(config.run.storage_path) / path
+        return locate_working_copies(config.run.storage_path) / path
     if config.run.storage_path:
         base = Path(config.run.storage_path).expanduser()
         if not base.is_absolute():
@@ -331,7 +331,7 @@ def resolve_storage_uri(config: TrainConfig) -> str | None:
     if not storage or not get_scheme(storage):
         return None
     path = locate_run_dir(config)
-    base = _get_local_base(storage)
+    base = locate_working_copies(storage)
     if not path.is_relative_to(base):
         raise RunDirError(
             "output",
@@ -341,7 +341,7 @@ def resolve_storage_uri(config: TrainConfig) -> str | None:
     return join_url(storage, path.relative_to(base).as_posix())
 
 
-def _get_local_base(storage: str) -> Path:
+def locate_working_copies(storage: str) -> Path:
     """Returns the driver's folder for working copies of the runs below a URI. Each host has its own, because in a
     shared cache, a dead host's lock would block the job that takes over."""
     return get_user_cache("runs") / hashlib.sha256(f"{socket.gethostname()} {storage}".encode()).hexdigest()[:8]
@@ -481,7 +481,7 @@ def dump_stored_settings(config: TrainConfig) -> dict[str, Any]:
     config = use_originals(config, Path(config.run.output))
     settings: dict[str, Any] = make_job_paths_relative(hide_secrets(config.model_dump(mode="json")))
     if config.run.storage_path and get_scheme(config.run.storage_path):  # the working copy's path varies by machine
-        settings["run"]["output"] = config.run.output.removeprefix(f"{_get_local_base(config.run.storage_path)}/")
+        settings["run"]["output"] = config.run.output.removeprefix(f"{locate_working_copies(config.run.storage_path)}/")
     settings["run"]["overwrite"] = False
     settings["training"]["resume"] = None
     return settings

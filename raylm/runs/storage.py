@@ -20,6 +20,7 @@ from raylm.errors import RunDirError
 from raylm.models.files.download import MODEL_CONFIGS
 from raylm.models.files.licenses import list_licenses
 from raylm.runs.attempts import ATTEMPTS_FILE
+from raylm.runs.best import follow_best
 from raylm.runs.events import EVENTS_FILE
 from raylm.runs.metrics import METRICS_FILE
 from raylm.runs.run_dir import HISTORY_NAMES, MARKER, RunDir, clear_working_copy, delete_model
@@ -49,7 +50,7 @@ def open_existing_run(location: str | Path, names: Collection[str] = HISTORY_NAM
     Args:
         names: The files and folders that the copy needs.
     """
-    store = parse_path(location)
+    store = follow_best(parse_path(location))
     if isinstance(store, Path):
         if store.is_file():
             raise RunDirError(str(store), "is a file.", "Use a run directory, whose model is in RUN/export.")

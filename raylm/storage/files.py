@@ -27,6 +27,10 @@ def locate_user_cache() -> Path:
     return root
 
 
+CACHE_VARIABLES = ("HF_HOME", "XDG_CACHE_HOME")
+"""The environment variables that decide where the cache is."""
+
+
 def get_user_cache(kind: str = "models") -> Path:
     """Returns the cache folder for one kind of file, after closing the cache to other users.
 

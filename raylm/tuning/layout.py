@@ -4,6 +4,7 @@ import logging
 from dataclasses import dataclass, replace
 
 from raylm.config.train import TrainConfig
+from raylm.runs.best import BEST, follow_best
 from raylm.runs.checkpoints.layout import list_checkpoints
 from raylm.runs.run_dir import RunDir
 from raylm.trainer.job import Resources
@@ -13,7 +14,6 @@ from raylm.training.planning.hardware import Machines, find_machines
 from raylm.training.planning.layout import check_memory, refuse_or_warn
 from raylm.training.planning.memory import estimate_file_bytes
 from raylm.tuning.recorder import TrialRecorder
-from raylm.tuning.results import BEST_LINK
 from raylm.tuning.space import Settings
 from raylm.tuning.trial_configs import TrialConfigs, name_trial_in_errors
 
@@ -67,7 +67,7 @@ class TrialPlanner:
         config = data.steps.apply(estimate.config)
         checkpoint_bytes, export_bytes = estimate_file_bytes(config, estimate.estimator.module)
         keep_last = config.checkpoint.keep_last
-        need = plan_checkpoints(config, self._configs.sweep_dir, checkpoint_bytes, keep_last, data.order.num_steps)
+        need = plan_checkpoints(config, self._configs.dir.path, checkpoint_bytes, keep_last, data.order.num_steps)
         self.samples.append(TrialFiles(config, checkpoint_bytes, need.final_bytes, need.training_bytes, export_bytes))
 
     def check_disk(self, recorder: TrialRecorder, concurrency: int) -> None:
@@ -82,10 +82,10 @@ class TrialPlanner:
                 shortages only log a warning.
         """
         pending = recorder.list_pending(concurrency)
-        if not pending or not self.samples:
+        if not pending or not self.samples or self._configs.dir.uri:
             return
         sweep = self._configs.config
-        folder = self._configs.sweep_dir
+        folder = self._configs.dir.path
         smallest = min(self.samples, key=lambda sample: sample.kept_bytes)
         writing = smallest if recorder.trials else max(self.samples, key=lambda sample: sample.peak_bytes)
         has_leader = any(trial.has_result for trial in recorder.trials.values())
@@ -99,7 +99,7 @@ class TrialPlanner:
         certain = DiskNeed("the kept trials' checkpoints", folder, "output", least_bytes, least_bytes)
         possible = DiskNeed("the trials' checkpoints", folder, "output", peak_bytes, final_bytes)
         exports = []
-        if sweep.export_best and not RunDir(folder / BEST_LINK).export.exists():
+        if sweep.export_best and not follow_best(folder / BEST / "export").is_dir():
             export_bytes = min(sample.export_bytes for sample in self.samples)
             exports.append(DiskNeed("the export", folder, "output", 0, export_bytes))
         advice = " Lowering max_concurrent_trials, with keep=best, also saves space." if num_at_once > 2 else ""

@@ -6,6 +6,7 @@ That way, no pickle is ever restored.
 
 import logging
 import math
+import os
 import secrets
 import shutil
 from contextlib import suppress
@@ -18,14 +19,14 @@ from ray.tune.experiment import Trial
 from ray.tune.schedulers import TrialScheduler
 from ray.tune.search import Searcher
 
-from raylm.cluster.connection import HEAD
 from raylm.cluster.ray_internals import watch_trial_errors
 from raylm.errors import RaylmError
+from raylm.storage.files import CACHE_VARIABLES
 from raylm.trainer.job import Resources
 from raylm.training.planning.hardware import Machines
 from raylm.tuning.datasets import SweepData
 from raylm.tuning.recorder import TrialRecorder, is_repeated
-from raylm.tuning.resources import trains_in_actor
+from raylm.tuning.resources import TRIAL_ACTOR_BYTES, find_driver_node, trains_in_actor
 from raylm.tuning.results import TUNE_FOLDER
 from raylm.tuning.search import build_searcher
 from raylm.tuning.space import Settings, read_suggestion
@@ -55,10 +56,14 @@ def run_on_tune(
     scheduler = build_scheduler(configs)
     _filter_decisions(scheduler)
     watch_trial_errors(scheduler, recorder.note_error)
-    experiment = configs.sweep_dir / TUNE_FOLDER / f"tune-{secrets.token_hex(4)}"
+    experiment = configs.dir.path / TUNE_FOLDER / f"tune-{secrets.token_hex(4)}"
     shutil.rmtree(experiment.parent, ignore_errors=True)
     logging.getLogger("ray.tune.tune").setLevel(choose_log_level(logging.CRITICAL))  # it lists failed trials again
-    trainable = tune.with_parameters(SweepTrial, configs=configs, data=data, resources=resources, machines=machines)
+    # An actor only finds the working copy if it has the driver's cache folder.
+    variables = {name: os.environ.get(name) for name in CACHE_VARIABLES if configs.dir.uri}
+    trainable = tune.with_parameters(
+        SweepTrial, configs=configs, data=data, resources=resources, machines=machines, variables=variables
+    )
     with set_default_variables(_TUNE_ENVIRONMENT):
         tuner = tune.Tuner(
             tune.with_resources(trainable, partial(request_resources, configs, resources)),
@@ -113,14 +118,16 @@ def _filter_decisions(scheduler: TrialScheduler) -> None:
 
 
 def request_resources(configs: TrialConfigs, resources: Resources, settings: Settings) -> tune.PlacementGroupFactory:
-    """Returns the resources for a trial's actor: one worker's if it trains itself, or almost none with Ray Train."""
+    """Returns the resources for a trial's actor: one worker's if it trains itself, or just memory with Ray Train."""
     with suppress(RaylmError):  # the trial will report an invalid config when it starts
         config = configs.build(0, settings)
         if trains_in_actor(config):
             placement = config.cluster.placement
             labels = [dict(placement.label_selector)] if placement.label_selector else None
             return tune.PlacementGroupFactory([resources.per_worker | placement.bundle], bundle_label_selector=labels)
-    return tune.PlacementGroupFactory([{HEAD: 0.0001}])
+    node = find_driver_node()
+    bundle = {"memory": min(TRIAL_ACTOR_BYTES, node.resources["memory"])}
+    return tune.PlacementGroupFactory([bundle], bundle_label_selector=[{"ray.io/node-id": node.id}])
 
 
 class ResumingSearcher(Searcher):

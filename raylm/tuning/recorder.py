@@ -16,10 +16,13 @@ from raylm.cluster.waiting import ResourceWait, describe_wait
 from raylm.config.shared import ClusterConfig
 from raylm.errors import DataError, last_line
 from raylm.runs.attempts import read_attempts
+from raylm.runs.checkpoints.layout import find_newest_step
 from raylm.runs.control import STOP_FILE
 from raylm.runs.progress import ProgressLines, RunProgress
 from raylm.runs.run_dir import RunDir
+from raylm.runs.storage import upload_history
 from raylm.runs.trackers.uploader import Uploader, join_uploaders, start_uploaders
+from raylm.storage.remote_path import retry
 from raylm.training.launch.failures import describe_lost_workers, find_first_step_crash
 from raylm.training.launch.ray_train import free_placement_group
 from raylm.tuning.results import prune_trials
@@ -27,7 +30,7 @@ from raylm.tuning.search import count_trials
 from raylm.tuning.space import Settings, format_settings
 from raylm.tuning.trainable import TrialDivergedError, TrialFailedError
 from raylm.tuning.trial_configs import TrialConfigs
-from raylm.tuning.trials import Trial, TuneResult, find_best, read_trials, write_trial
+from raylm.tuning.trials import TRIAL_FILE, Trial, TuneResult, find_best, read_trials, write_trial
 from raylm.utils.display import ProgressLine
 
 logger = logging.getLogger(__name__)
@@ -57,7 +60,7 @@ class TrialRecorder(JsonLoggerCallback):
         """
         super().__init__()
         self.configs = configs
-        self.trials = read_trials(configs.sweep_dir)
+        self.trials = read_trials(configs.dir.path)
         self.is_interrupted = False
         self.stopper = _Switch()
         self.cluster = cluster
@@ -70,6 +73,7 @@ class TrialRecorder(JsonLoggerCallback):
         self._started = time.monotonic() - max((trial.sweep_s for trial in self.trials.values()), default=0.0)
         self._running: dict[int, RunProgress] = {}
         self._uploaders: dict[int, list[Uploader]] = {}
+        self._pruned: set[int] = set()
         self._reasons: dict[TuneTrial, str] = {}
         for name, digest in fingerprint.items():
             if any(trial.reports and trial.fingerprint.get(name) != digest for trial in self.trials.values()):
@@ -81,6 +85,7 @@ class TrialRecorder(JsonLoggerCallback):
 
     def add_trial(self, number: int, settings: Settings) -> None:
         """Creates a new trial's folder."""
+        self.configs.dir.claim_trial(number)
         self._save(Trial(number, settings))
 
     def may_add(self, number: int) -> bool:
@@ -135,11 +140,12 @@ class TrialRecorder(JsonLoggerCallback):
         if self._is_over():
             (run_dir / STOP_FILE).touch()
             return
+        self.configs.dir.check_ownership()  # or the trial would take its run back from a newer driver
         if self._retries_failed and stored.state == "failed":
             stored = Trial(stored.number, stored.settings, reports=stored.reports, stop_step=stored.stop_step)
             self._save(stored)
         if not stored.has_ended and stored.number not in self._running:
-            step = RunDir(run_dir).read_saved_step()
+            step = retry(find_newest_step, self.configs.dir.locate_trial(stored.number).checkpoints)
             start = f"resumes after step {step}" if step else "starts"
             logger.info("trial %d %s: %s", stored.number, start, format_settings(stored.settings))
             self._running[stored.number] = RunProgress(run_dir, trial=stored.number)
@@ -229,12 +235,16 @@ class TrialRecorder(JsonLoggerCallback):
             for uploader in self._uploaders.get(number, ()):
                 uploader.end("stopped")
         join_uploaders([uploader for uploaders in self._uploaders.values() for uploader in uploaders])
+        for number, uploaders in self._uploaders.items():
+            if uploaders and number not in self._running:  # they've written their last files after the run's end
+                retry(upload_history, self.configs.dir.claim_trial(number))
 
     def _save(self, trial: Trial) -> None:
         trial.fingerprint = self._fingerprint
         trial.working_dir = self.configs.working_dir
         trial.sweep_s = time.monotonic() - self._started
-        write_trial(self.configs.sweep_dir, trial)
+        write_trial(self.configs.dir.path, trial)
+        self.configs.dir.upload(self.configs.trial_dir(trial.number) / TRIAL_FILE)
         self.trials[trial.number] = trial
 
     def _count_trials(self) -> int:
@@ -246,7 +256,7 @@ class TrialRecorder(JsonLoggerCallback):
         pending = [trial for trial in trials if trial.status == TuneTrial.PENDING]
         needed = pending[0].placement_group_factory.required_resources if pending else {}
         resources = {name: needed[name] for name in ("CPU", "GPU") if name in needed}
-        remedy = f"Then continue with raylm sweep --resume {self.configs.sweep_dir}."
+        remedy = f"Then continue with raylm sweep --resume {self.configs.dir}."
         return Demand("trial", 1, resources, self.cluster.placement, "resources", remedy)
 
     def _is_over(self) -> bool:
@@ -276,7 +286,7 @@ class TrialRecorder(JsonLoggerCallback):
         best = stored.find_best_report(self.configs.metric, self.configs.config.mode)
         score = f", best {self.configs.metric} {best.value:.4g} at step {best.step}" if best else ""
         logger.info("trial %d %s%s%s", stored.number, stored.state, score, stored.reason and f": {stored.reason}")
-        prune_trials(self.configs, self.trials.values())
+        self._pruned |= prune_trials(self.configs, [self.trials[key] for key in self.trials.keys() - self._pruned])
 
 
 def is_repeated(trial: TuneTrial, result: TuneResult) -> bool:

@@ -13,6 +13,7 @@ from raylm.cluster.placement import (
     Placement,
     can_grow,
     find_shortage,
+    list_nodes,
     raise_or_wait,
     should_use_gpus,
     sum_resource,
@@ -31,13 +32,37 @@ logger = logging.getLogger(__name__)
 
 DATA_CPUS = 1
 """CPUs kept free of trials, so that Ray Data's tasks can always run."""
+TRIAL_ACTOR_BYTES = 2**30
+"""Memory for a trial's actor, Ray Train's controller and their helpers, which all run on the driver's node."""
 
 
 def trains_in_actor(config: TrainConfig) -> bool:
-    """Returns whether a trial trains in Tune's reused actor instead of on Ray Train. Trials that use process groups,
-    compiled graphs or paged optimizer state need their own processes, because that state would outlive the trial."""
+    """Returns whether a trial trains in Tune's reused actor instead of on Ray Train.
+
+    Trials that use process groups, compiled graphs or paged optimizer state need their own processes, because that
+    state would outlive the trial. And in object storage, the actor has to stay with the driver's working copy.
+    """
     is_paged = get_optimizer_spec(config.optimizer.name).paged
-    return config.strategy == "single" and not config.training.compile and not is_paged
+    return config.strategy == "single" and not (config.training.compile or is_paged or config.run.storage_path)
+
+
+def find_driver_node() -> Node:
+    """Returns the node where this process runs, and with it the actors of the trials that use Ray Train."""
+    import ray
+
+    node_id = ray.get_runtime_context().get_node_id()
+    return next(node for node in list_nodes() if node.id == node_id)
+
+
+def limit_to_driver_node(concurrency: int, node: Node) -> int:
+    """Returns how many trials that use Ray Train can run at once, with the memory of the driver's node."""
+    limit = max(1, int(node.resources["memory"] // TRIAL_ACTOR_BYTES))
+    if limit < concurrency:
+        logger.warning(
+            "The driver's node only has memory for %s at a time, at 1 GiB each. For more, use a larger head node.",
+            format_count(limit, "trial"),
+        )
+    return min(limit, concurrency)
 
 
 def count_local_cpus(configs: Sequence[TrainConfig], concurrency: int | Literal["auto"]) -> int:

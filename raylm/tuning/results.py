@@ -4,11 +4,11 @@ import csv
 import io
 import json
 import logging
+import shlex
 from collections import Counter
 from collections.abc import Collection
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from raylm.config.load import dump_yaml
@@ -16,16 +16,20 @@ from raylm.config.sweep import LEARNING_RATE_KEY
 from raylm.config.train import TrainConfig
 from raylm.errors import CheckpointError, ConfigError, RaylmError
 from raylm.runs.attempts import read_attempts
+from raylm.runs.best import BEST, follow_best, link_best
 from raylm.runs.checkpoints.layout import find_checkpoint, find_newest_step, list_checkpoints, remove_checkpoint
 from raylm.runs.progress import watch_export
 from raylm.runs.run_dir import RunDir
 from raylm.storage.files import write_atomically
+from raylm.storage.filesystem import get_scheme
+from raylm.storage.remote_path import delete_path, parse_path, retry, to_location
 from raylm.storage.urls import hide_secrets
 from raylm.training.launch.export_task import run_export
 from raylm.training.resolve import make_inputs_absolute
 from raylm.tuning.ranking import Ranking, build_ranking
 from raylm.tuning.report import write_sweep_report
 from raylm.tuning.space import read_positive_number
+from raylm.tuning.sweep_dir import SweepDir
 from raylm.tuning.trial_configs import TrialConfigs
 from raylm.tuning.trials import Trial, TrialReport, describe_states, find_best, rank_trials
 from raylm.utils.display import ReadableResult, shorten_paths
@@ -38,7 +42,6 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 BEST_FILE = "best.yaml"
-BEST_LINK = "best"
 RESULTS_FILE = "results.csv"
 TUNE_FOLDER = "ray"
 _FORGETTING = (
@@ -103,7 +106,7 @@ class SweepResult(ReadableResult):
         metric, and the default, `scope="last"`, for a `train/` metric."""
         from ray.tune import ExperimentAnalysis, ResultGrid
 
-        (experiment,) = Path(self.sweep_dir, TUNE_FOLDER).glob("tune-*")
+        (experiment,) = (SweepDir.locate(self.sweep_dir).path / TUNE_FOLDER).glob("tune-*")
         analysis = ExperimentAnalysis(experiment, default_metric=self.metric, default_mode=self.mode)
         analysis.trials.sort(key=str)
         return ResultGrid(analysis)
@@ -118,7 +121,7 @@ class SweepResult(ReadableResult):
         import pandas as pd
 
         # By default, pandas would read a value such as `None` as missing.
-        return pd.read_csv(self.results, keep_default_na=False, na_values=[""])
+        return pd.read_csv(io.BytesIO(parse_path(self.results).read_bytes()), keep_default_na=False, na_values=[""])
 
     def __str__(self) -> str:
         lines = []
@@ -133,72 +136,84 @@ class SweepResult(ReadableResult):
         if self.best is not None:
             rows.append(("best", f"trial {self.best}: {self.metric} {self.value:.6g} at step {self.step}"))
             rows += [("", f"{key}={value}") for key, value in hide_secrets(self.settings).items()]
-            rows.append(("train it again", f"raylm train {self.best_config}"))
+            if get_scheme(self.sweep_dir):  # a config file has to be local
+                rows.append(("its settings", str(self.best_config)))
+            else:
+                rows.append(("train it again", f"raylm train {self.best_config}"))
         if self.export_dir:
-            rows.append(("serve it", f"raylm serve {self.export_dir}"))
+            rows.append(("serve it", f"raylm serve {shlex.quote(self.export_dir)}"))
         if self.export_dir and self.is_above_default:
             rows.append(("note", _FORGETTING))
-            rows.append(("check it", f"raylm evaluate {self.export_dir} {_GENERAL_TASKS}"))
+            rows.append(("check it", f"raylm evaluate {shlex.quote(self.export_dir)} {_GENERAL_TASKS}"))
         if self.interrupted:
-            rows.append(("resume it", f"raylm sweep --resume {self.sweep_dir}"))
+            rows.append(("resume it", f"raylm sweep --resume {shlex.quote(self.sweep_dir)}"))
         return "\n".join([*lines, format_labeled([(label, shorten_paths(text)) for label, text in rows])])
 
 
 def finish_sweep(configs: TrialConfigs, trials: Collection[Trial], *, interrupted: bool) -> SweepResult:
     """Writes results.csv, report.html, best.yaml and the link to the best trial, and exports its model."""
-    sweep_dir = configs.sweep_dir
+    sweep_dir = configs.dir
+    sweep_dir.check_ownership()
     mode = configs.config.mode
     for trial in trials:
         if not trial.has_ended:  # it may have been killed between a score and its checkpoint
-            trial.drop_reports_after(find_newest_step(RunDir(configs.trial_dir(trial.number)).checkpoints))
+            trial.drop_reports_after(retry(find_newest_step, sweep_dir.locate_trial(trial.number).checkpoints))
     rows = [_build_row(configs, trial) for trial in rank_trials(trials, configs.metric, mode)]
     text = io.StringIO()
     writer = csv.DictWriter(text, rows[0] if rows else ["trial"], lineterminator="\n")
     writer.writeheader()
     writer.writerows(rows)
-    write_atomically(sweep_dir / RESULTS_FILE, text.getvalue())
+    write_atomically(sweep_dir.path / RESULTS_FILE, text.getvalue())
+    results = sweep_dir.upload(sweep_dir.path / RESULTS_FILE)
     prune_trials(configs, trials)
-    for name in (BEST_FILE, BEST_LINK):
-        (sweep_dir / name).unlink(missing_ok=True)
+    for name in (BEST_FILE, BEST):
+        link = sweep_dir.store / name
+        if link.is_symlink() or link.is_file():
+            delete_path(link)
     states = Counter[str](trial.state for trial in trials)
-    result = SweepResult(str(sweep_dir), configs.metric, mode, dict(states), str(sweep_dir / RESULTS_FILE), interrupted)
+    result = SweepResult(str(sweep_dir), configs.metric, mode, dict(states), results, interrupted)
     ranking = build_ranking(trials, configs.metric, mode, configs.config.space)
     if best := find_best(trials, configs.metric, mode):
         result = _add_best(result, configs, *best)
-    return replace(result, ranking=ranking, report=str(write_sweep_report(sweep_dir, trials, ranking, mode)))
+    report = sweep_dir.upload(write_sweep_report(sweep_dir.path, trials, ranking, mode))
+    return replace(result, ranking=ranking, report=report)
 
 
-def prune_trials(configs: TrialConfigs, trials: Collection[Trial]) -> None:
-    """Deletes the checkpoints of completed trials, except the best one's. A trial that's still unfinished doesn't count
-    as the best, because it may yet fail."""
+def prune_trials(configs: TrialConfigs, trials: Collection[Trial]) -> set[int]:
+    """Deletes the checkpoints of completed trials, except the best one's, and returns those trials' numbers. A trial
+    that's still unfinished doesn't count as the best, because it may yet fail."""
     if configs.config.keep == "all":
-        return
+        return set()
     completed = [trial for trial in trials if trial.has_result]
-    for trial in rank_trials(completed, configs.metric, configs.config.mode)[1:]:
-        run = RunDir(configs.trial_dir(trial.number))
-        for checkpoint in list_checkpoints(run.checkpoints):
-            remove_checkpoint(checkpoint)
+    losers = {trial.number for trial in rank_trials(completed, configs.metric, configs.config.mode)[1:]}
+    for number in losers:
+        for checkpoint in retry(list_checkpoints, configs.dir.locate_trial(number).checkpoints):
+            configs.dir.check_ownership()
+            retry(remove_checkpoint, checkpoint)
+    return losers
 
 
 def _add_best(result: SweepResult, configs: TrialConfigs, trial: Trial, report: TrialReport) -> SweepResult:
-    path = configs.sweep_dir / BEST_FILE
+    path = configs.dir.path / BEST_FILE
     heading = f"# The best trial: {trial.number}, {report.value:.6g} at step {report.step}.\n"
-    run_dir = configs.trial_dir(trial.number)
+    run = configs.dir.claim_trial(trial.number)
     best_step = configs.select_best_step(configs.merge(trial.settings))
     config = make_inputs_absolute(configs.merge(trial.settings | best_step))
-    if attempts := read_attempts(run_dir):  # outside the sweep, `auto` could pick another batch size or epoch count
+    if attempts := read_attempts(run.path):  # outside the sweep, `auto` could pick another batch size or epoch count
         chosen = attempts[-1].settings["training"]
         num_epochs = chosen["num_epochs"] if "training.global_batch_size" in configs.config.space else None
         config = config.replace_auto(global_batch_size=chosen["global_batch_size"], num_epochs=num_epochs)
     write_atomically(path, heading + dump_yaml(config))
-    best_run = RunDir(configs.sweep_dir / BEST_LINK)
-    try:
-        best_run.path.symlink_to(run_dir.relative_to(configs.sweep_dir))
-    except OSError as error:  # Google Drive and mounted buckets have no symlinks
-        logger.warning("Can't create the link %s (%s), so use %s as the model.", best_run.path, error.strerror, run_dir)
-        best_run = RunDir(run_dir)
+    best_config = configs.dir.upload(path)
+    link_best(configs.dir.store, run.path.relative_to(configs.dir.path).as_posix())
+    best_run = follow_best(configs.dir.store / BEST)
     result = replace(
-        result, best=trial.number, value=report.value, step=report.step, settings=trial.settings, best_config=str(path)
+        result,
+        best=trial.number,
+        value=report.value,
+        step=report.step,
+        settings=trial.settings,
+        best_config=best_config,
     )
     rate = read_positive_number(trial.settings, LEARNING_RATE_KEY)
     if rate and config.objective.name != "reward":  # a reward model answers no questions
@@ -206,30 +221,29 @@ def _add_best(result: SweepResult, configs: TrialConfigs, trial: Trial, report: 
             result = replace(result, is_above_default=rate > configs.find_default_rate(trial.settings))
     needs_model = configs.config.export_best and not result.interrupted
     try:
-        checkpoint = find_checkpoint(best_run.checkpoints, report.step)
+        checkpoint = retry(find_checkpoint, best_run / run.checkpoints.name, report.step)
     except CheckpointError as error:
         logger.warning("%s", error)
         return replace(result, export_failed=needs_model)
-    has_model = needs_model and _export_best(run_dir, report.step, config)
-    export_dir = str(best_run.export) if has_model else None
+    has_model = needs_model and _export_best(run, report.step, config)
+    export_dir = to_location(best_run / run.export.name) if has_model else None
     return replace(
-        result, checkpoint=str(checkpoint), export_dir=export_dir, export_failed=needs_model and not has_model
+        result, checkpoint=to_location(checkpoint), export_dir=export_dir, export_failed=needs_model and not has_model
     )
 
 
-def _export_best(run_dir: Path, step: int, own_config: TrainConfig) -> bool:
+def _export_best(run: RunDir, step: int, own_config: TrainConfig) -> bool:
     """Exports the checkpoint that the trial was ranked by, and returns whether the export succeeded."""
     from raylm.exporting.checkpoint import read_export_source  # imports PyTorch
 
-    run = RunDir(run_dir)
     is_trusted = own_config.model.trust_remote_code
     try:
         config, checkpoint = read_export_source(run, step, trust_remote_code=is_trusted, named=own_config)
-        with watch_export(run_dir):
+        with watch_export(run.path):
             run_export(config, run, checkpoint)
     except Exception as error:  # the sweep's other results are still valid
         message = "The best checkpoint could not be exported: %s To try again: raylm export %s --step %d"
-        logger.warning(message, error, run_dir, step, exc_info=not isinstance(error, RaylmError))
+        logger.warning(message, error, run.store, step, exc_info=not isinstance(error, RaylmError))
         return False
     return True
 

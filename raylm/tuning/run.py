@@ -8,6 +8,7 @@ import time
 from collections.abc import Iterator
 from contextlib import chdir, closing, contextmanager, suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -15,29 +16,36 @@ from raylm.cluster.connection import connect_to_ray, connect_when_needed, would_
 from raylm.cluster.placement import list_nodes
 from raylm.cluster.ray_jobs import check_shared_folder, exclude_from_uploads, make_job_paths_relative
 from raylm.config.load import Overrides, load_config, to_yaml
+from raylm.config.search_space import flatten_overrides
+from raylm.config.shared import RunConfig
 from raylm.config.sweep import SweepConfig
-from raylm.data.snapshots.folders import SNAPSHOTS_FOLDER, SnapshotFolder, count_needed_rows
+from raylm.data.snapshots.folders import count_needed_rows
 from raylm.data.snapshots.objects import DataObject, LoadedConfig, load_with_objects
-from raylm.errors import ConfigError, RaylmError, RunDirError
+from raylm.errors import ConfigError, RaylmError, RunDirError, StorageError
 from raylm.runs.control import on_first_signal, warn_if_stop_is_short
 from raylm.runs.progress import show_progress
+from raylm.runs.run_dir import RunDir
 from raylm.storage.files import write_atomically
-from raylm.storage.locks import is_locked, lock_file, work_folder
-from raylm.storage.urls import hide_secrets, to_local_path
+from raylm.storage.filesystem import get_scheme, join_url
+from raylm.storage.locks import is_locked, work_folder
+from raylm.storage.urls import hide_secrets
 from raylm.training.checks.cluster import check_trial_nodes
-from raylm.tuning.resources import count_local_cpus, plan_resources
+from raylm.tuning.resources import (
+    count_local_cpus,
+    find_driver_node,
+    limit_to_driver_node,
+    plan_resources,
+    trains_in_actor,
+)
 from raylm.tuning.results import SweepResult, finish_sweep
 from raylm.tuning.resume import check_functions, check_same_sweep
+from raylm.tuning.sweep_dir import MARKER, SWEEP_FILE, SweepDir
 from raylm.tuning.trial_configs import Samples, TrialConfigs, read_base
 from raylm.tuning.trials import read_trials
 from raylm.utils.formatting import format_labeled
 
 logger = logging.getLogger(__name__)
 
-SWEEP_FILE = "sweep.yaml"
-MARKER = ".raylm-sweep"
-"""Marks a folder as a raylm sweep, since other tools also write a `sweep.yaml`. The driver locks it."""
-_FIRST_OUTPUT = "runs/sweep"
 _DATE = "data.date"
 
 
@@ -104,10 +112,10 @@ def run_sweep(config: SweepConfig, source: str = "", *, always_on_ray: bool = Fa
     """
     sweep_dir = _locate_new_sweep(config)
     configs, samples = _check(config, sweep_dir, source)
-    with lock_file(sweep_dir / MARKER):
-        _check_unused(sweep_dir)  # another sweep may have started there meanwhile
-        exclude_from_uploads(sweep_dir)
-        return _run(configs, samples, source, retry_failed=False, always_on_ray=always_on_ray)
+    with sweep_dir.open():
+        sweep_dir.check_unused()  # another sweep may have started there meanwhile
+        exclude_from_uploads(sweep_dir.path)
+        return _run(configs, samples, source, is_new=True, always_on_ray=always_on_ray)
 
 
 @contextmanager
@@ -123,7 +131,7 @@ def snapshot_into_sweep(loaded: LoadedConfig[SweepConfig], source: str = "") -> 
         return
     sweep_dir = _locate_new_sweep(config)
     loaded.check_without_rows(lambda checked: _check(checked, sweep_dir, source))
-    folder = SnapshotFolder(sweep_dir / SNAPSHOTS_FOLDER)
+    folder = RunDir(sweep_dir.path, uri=sweep_dir.uri).snapshots
     max_rows = None
     if config.space.keys().isdisjoint(("data.max_rows", "data.sample")):
         settings = TrialConfigs(config, sweep_dir).base_settings
@@ -131,63 +139,60 @@ def snapshot_into_sweep(loaded: LoadedConfig[SweepConfig], source: str = "") -> 
     replaced_settings = {f"base.{key}" for key in config.set}
     paths: dict[DataObject, str] = {}
     try:
-        with lock_file(sweep_dir / MARKER):
+        with sweep_dir.open():
             for data_object in loaded.objects:
                 if data_object.setting not in replaced_settings:
                     paths[data_object] = folder.save_object(data_object, max_rows=max_rows).path
         yield loaded.with_paths(paths)
     finally:
         # Delete unused snapshots, left by a start that failed its checks or by a sweep that never ran a trial.
-        with suppress(RunDirError), lock_file(sweep_dir / MARKER):
-            file = sweep_dir / SWEEP_FILE
+        with suppress(RunDirError), sweep_dir.open():
+            file = sweep_dir.path / SWEEP_FILE
             settings_text = file.read_text() if file.is_file() else ""
             folder.delete_snapshots(unless_named_in=settings_text + repr(config))
 
 
-def _check_unused(sweep_dir: Path) -> None:
-    """Raises RunDirError if the folder is not empty, unless it belongs to a sweep that ended before its first trial."""
-    if not sweep_dir.exists():
-        return
-    if not (sweep_dir / MARKER).is_file():
-        if not sweep_dir.is_dir() or any(sweep_dir.iterdir()):
-            raise RunDirError(str(sweep_dir), "is not empty and contains no sweep.", "Choose another output.")
-    elif any(sweep_dir.glob("trials/*")):
-        raise RunDirError(
-            str(sweep_dir),
-            "contains another sweep.",
-            "Choose another output, or continue it with resume=auto.",
-        )
-
-
 def choose_output(config: SweepConfig, *, resumes: bool) -> SweepConfig:
-    """Returns the configuration with a folder for `output=auto`. As with runs, `resume=auto` means the first one.
+    """Returns the configuration with `output` below any `run.storage_path`, and with a name in place of `auto`. As with
+    runs, `resume=auto` means the first name.
 
     Raises:
         RunDirError: It's unclear which sweep `resume=auto` means.
     """
-    if config.output != "auto":
-        return config
-    outputs = (_FIRST_OUTPUT if number == 1 else f"{_FIRST_OUTPUT}-{number}" for number in itertools.count(1))
-    if not resumes:
-        return config.replace({"output": next(output for output in outputs if _is_free(Path(output)))})
-    if not _is_free(Path(f"{_FIRST_OUTPUT}-2")):
-        problem = f"could mean {_FIRST_OUTPUT} or a later sweep, such as {_FIRST_OUTPUT}-2."
+    shared = flatten_overrides(read_base(config)) | config.set
+    storage = load_config(RunConfig, {"storage_path": shared.get("run.storage_path")}).storage_path
+    output = config.output
+    if output == "auto":
+        output = "sweep" if storage else "runs/sweep"
+    if config.output == "auto" and not resumes:
+        names = itertools.chain([output], (f"{output}-{number}" for number in itertools.count(2)))
+        output = next(name for name in names if _is_free(_place(name, storage)))
+    elif config.output == "auto" and not _is_free(_place(f"{output}-2", storage)):
+        problem = f"could mean {output} or a later sweep, such as {output}-2."
         raise RunDirError("resume=auto", problem, "Set output to the one to continue.")
-    return config.replace({"output": _FIRST_OUTPUT})
+    return config.replace({"output": _place(output, storage)})
 
 
-def _is_free(sweep_dir: Path) -> bool:
+def _place(output: str, storage: str | None) -> str:
+    if not storage or get_scheme(output) or Path(output).expanduser().is_absolute():
+        return output
+    return join_url(storage, output) if get_scheme(storage) else os.path.join(storage, output)
+
+
+def _is_free(output: str) -> bool:
+    sweep_dir = SweepDir.locate(output)
     try:
-        _check_unused(sweep_dir)
+        sweep_dir.check_unused()
+    except StorageError:
+        raise
     except RunDirError:
         return False
-    return not is_locked(sweep_dir / MARKER)
+    return not is_locked(sweep_dir.path / MARKER)
 
 
 def has_started(config: SweepConfig) -> bool:
     """Returns whether a sweep's `output` has trials to continue."""
-    folder = Path(config.output).expanduser()
-    return (folder / MARKER).is_file() and any(folder.glob("trials/*"))
+    return SweepDir.locate(config.output).has_trials()
 
 
 def resume_same_sweep(config: SweepConfig, *, retry_failed: bool) -> SweepResult:
@@ -196,9 +201,9 @@ def resume_same_sweep(config: SweepConfig, *, retry_failed: bool) -> SweepResult
     Raises:
         RaylmError: The folder has no sweep, the sweep is still running, or the settings differ or fail a check.
     """
-    folder, original = _open_sweep(config.output)
-    changes = {"base": read_base(config), "metric": config.metric or original.metric}  # chosen on the first run
-    return _resume(folder, original, config.replace(changes), retry_failed=retry_failed)
+    with _open_sweep(config.output) as (sweep_dir, original):
+        changes = {"base": read_base(config), "metric": config.metric or original.metric}  # chosen on the first run
+        return _resume(sweep_dir, original, config.replace(changes), retry_failed=retry_failed)
 
 
 def resume_sweep(sweep_dir: str | os.PathLike[str], *overrides: Overrides, retry_failed: bool = False) -> SweepResult:
@@ -211,42 +216,46 @@ def resume_sweep(sweep_dir: str | os.PathLike[str], *overrides: Overrides, retry
     Raises:
         RaylmError: The sweep can't be resumed.
     """
-    folder, original = _open_sweep(os.fspath(sweep_dir))
-    # Accept in-memory datasets in the overrides, so that `check_same_sweep` can report them as changed settings.
-    resumed = load_with_objects(SweepConfig, folder / SWEEP_FILE, *overrides).config
-    return _resume(folder, original, resumed, retry_failed=retry_failed)
+    with _open_sweep(os.fspath(sweep_dir)) as (opened, original):
+        # Accept in-memory datasets in the overrides, so that `check_same_sweep` can report them as changed settings.
+        resumed = load_with_objects(SweepConfig, opened.path / SWEEP_FILE, *overrides).config
+        return _resume(opened, original, resumed, retry_failed=retry_failed)
 
 
-def _open_sweep(sweep_dir: str) -> tuple[Path, SweepConfig]:
-    folder = to_local_path(sweep_dir).resolve()
-    if not (folder / SWEEP_FILE).is_file() or not (folder / MARKER).is_file():
-        raise RunDirError(str(folder), "contains no sweep.", "Pass a sweep's directory.")
-    read_trials(folder)  # reject an incompatible format before its settings cause a confusing error
-    return folder, load_config(SweepConfig, folder / SWEEP_FILE)
+@contextmanager
+def _open_sweep(location: str) -> Iterator[tuple[SweepDir, SweepConfig]]:
+    sweep_dir = SweepDir.locate(location)
+    store = sweep_dir.store
+    if not (store / SWEEP_FILE).is_file() or not (store / MARKER).is_file():
+        raise RunDirError(str(store), "contains no sweep.", "Pass a sweep's directory.")
+    with sweep_dir.open():
+        read_trials(sweep_dir.path)  # reject an incompatible format before its settings cause a confusing error
+        yield sweep_dir, load_config(SweepConfig, sweep_dir.path / SWEEP_FILE)
 
 
-def _resume(folder: Path, original: SweepConfig, resumed: SweepConfig, *, retry_failed: bool) -> SweepResult:
-    file = folder / SWEEP_FILE
-    trials = read_trials(folder)
+def _resume(sweep_dir: SweepDir, original: SweepConfig, resumed: SweepConfig, *, retry_failed: bool) -> SweepResult:
+    file = sweep_dir.store / SWEEP_FILE
+    trials = read_trials(sweep_dir.path)
     # The first run pinned `data.date` in the base, so carry it over.
     if isinstance(original.base, dict) and isinstance(resumed.base, dict) and _DATE in original.base:
         resumed = resumed.replace({"base": {_DATE: original.base[_DATE], **resumed.base}})
-    check_same_sweep(original, resumed, str(folder))
+    check_same_sweep(original, resumed, str(sweep_dir.store))
     check_functions(original, resumed)
     working_dir = next((trial.working_dir for trial in trials.values() if os.path.isdir(trial.working_dir)), ".")
-    with lock_file(folder / MARKER), chdir(working_dir):
-        configs, samples = _check(resumed, folder, str(file))
-        return _run(configs, samples, str(file), retry_failed=retry_failed)
+    with chdir(working_dir):
+        configs, samples = _check(resumed, sweep_dir, str(file))
+        return _run(configs, samples, str(file), is_new=False, retry_failed=retry_failed)
 
 
-def _locate_new_sweep(config: SweepConfig) -> Path:
-    check_shared_folder(config.output, "output")
-    sweep_dir = Path(os.path.abspath(Path(config.output).expanduser()))
-    _check_unused(sweep_dir)
+def _locate_new_sweep(config: SweepConfig) -> SweepDir:
+    if not get_scheme(config.output):
+        check_shared_folder(config.output, "output", "Use a URI, or an absolute path on shared storage.")
+    sweep_dir = SweepDir.locate(config.output)
+    sweep_dir.check_unused()
     return sweep_dir
 
 
-def _check(config: SweepConfig, sweep_dir: Path, source: str) -> tuple[TrialConfigs, Samples]:
+def _check(config: SweepConfig, sweep_dir: SweepDir, source: str) -> tuple[TrialConfigs, Samples]:
     """Runs all checks that need neither Ray nor the tokenized data."""
     with _name_file_in_errors(source):
         configs = TrialConfigs(config, sweep_dir)
@@ -283,7 +292,13 @@ def _name_file_in_errors(source: str) -> Iterator[None]:
 
 
 def _run(
-    configs: TrialConfigs, samples: Samples, source: str, *, retry_failed: bool, always_on_ray: bool = False
+    configs: TrialConfigs,
+    samples: Samples,
+    source: str,
+    *,
+    is_new: bool,
+    retry_failed: bool = False,
+    always_on_ray: bool = False,
 ) -> SweepResult:
     from raylm.tuning.datasets import SweepData
     from raylm.tuning.layout import TrialPlanner, find_trial_machines
@@ -297,7 +312,7 @@ def _run(
     runs = [resolved.config for _, resolved in samples]
     cluster = runs[0].cluster
     num_cpus = count_local_cpus(runs, config.max_concurrent_trials) if would_start_ray(cluster.address) else 1
-    with connect_to_ray(cluster.address, num_cpus=num_cpus), work_folder(configs.sweep_dir / "data") as scratch:
+    with connect_to_ray(cluster.address, num_cpus=num_cpus), work_folder(configs.dir.path / "data") as scratch:
         with _name_file_in_errors(source):
             resources, concurrency = plan_resources(runs, config.resources, config.max_concurrent_trials, list_nodes())
             check_trial_nodes(runs, resources, scratch)
@@ -309,11 +324,20 @@ def _run(
                 resources, concurrency = plan_resources(
                     fitted, config.resources, config.max_concurrent_trials, list_nodes()
                 )
-            recorder = TrialRecorder(configs, cluster, data.compute_fingerprint(), retry_failed=retry_failed)
-            planner.check_disk(recorder, concurrency)
+            if not all(map(trains_in_actor, fitted)):
+                concurrency = limit_to_driver_node(concurrency, find_driver_node())
+            load_trials = partial(
+                TrialRecorder, configs, cluster, data.compute_fingerprint(), retry_failed=retry_failed
+            )
+            planner.check_disk(load_trials(), concurrency)
+            if is_new:
+                configs.dir.check_unused()  # object storage has no lock
+            configs.dir.take_over()  # only now that all checks have passed
+            recorder = load_trials()
         tree = config.model_dump(mode="json", exclude_unset=True) | {"metric": configs.metric, "mode": config.mode}
-        write_atomically(configs.sweep_dir / SWEEP_FILE, to_yaml(make_job_paths_relative(tree)))
-        logger.info("%s: ranking trials by %s, running %d at a time", configs.sweep_dir, configs.metric, concurrency)
+        write_atomically(configs.dir.path / SWEEP_FILE, to_yaml(make_job_paths_relative(tree)))
+        configs.dir.upload(configs.dir.path / SWEEP_FILE)
+        logger.info("%s: ranking trials by %s, running %d at a time", configs.dir.store, configs.metric, concurrency)
         warn_if_stop_is_short()
         try:
             with (

@@ -9,6 +9,7 @@ It's a class because Tune gives a function trainable no time to release its work
 import math
 import os
 import time
+from collections.abc import Mapping
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import ExitStack, suppress
 from dataclasses import replace
@@ -22,8 +23,10 @@ from raylm.runs.attempts import read_attempts
 from raylm.runs.checkpoints.layout import find_newest_step
 from raylm.runs.control import REQUESTED, STOP_FILE
 from raylm.runs.run_dir import MARKER, RunDir
+from raylm.runs.storage import keep_history_stored
 from raylm.runs.worker_log import set_up_worker_logging
 from raylm.storage.locks import lock_file
+from raylm.storage.remote_path import retry
 from raylm.trainer.job import Resources, WorkerResult
 from raylm.trainer.supervisor import Decision, ScoreReport
 from raylm.training.attempt import OpenRun, begin_attempt, open_run
@@ -71,9 +74,20 @@ class SweepTrial(Trainable):
     """Runs trials one after another in a reused actor. Tune's name for each trial is the trial's number."""
 
     def setup(
-        self, config: Settings, configs: TrialConfigs, data: SweepData, resources: Resources, machines: Machines
+        self,
+        config: Settings,
+        configs: TrialConfigs,
+        data: SweepData,
+        resources: Resources,
+        machines: Machines,
+        variables: Mapping[str, str | None],
     ) -> None:
-        """Prepares the actor's process."""
+        """Prepares the actor's process. `variables` are for its environment, where None removes one."""
+        for name, value in variables.items():
+            if value is None:
+                os.environ.pop(name, None)
+            else:
+                os.environ[name] = value
         os.environ.update(WORKER_ENVIRONMENT)
         quiet_ray()
         set_up_worker_logging()
@@ -91,7 +105,7 @@ class SweepTrial(Trainable):
         run_dir = self._configs.trial_dir(int(self.trial_name))
         if self._trial is None:
             self.cleanup()
-            self._trial = _read_where_it_resumes(run_dir)
+            self._trial = _read_where_it_resumes(self._configs.dir.locate_trial(int(self.trial_name)))
         trial = self._trial
         if trial.state == "failed":
             raise TrialFailedError(trial.reason)
@@ -144,12 +158,12 @@ class SweepTrial(Trainable):
             release_freed_memory()
 
 
-def _read_where_it_resumes(run_dir: Path) -> Trial:
+def _read_where_it_resumes(run: RunDir) -> Trial:
     """Reads a trial. If it's unfinished, drops the reports after its last checkpoint, which it will make again."""
-    trial = read_trial(run_dir)
+    trial = read_trial(run.path)
     if trial.reports and not trial.has_ended:
-        with lock_file(run_dir / MARKER, wait_s=_LOCK_TIMEOUT_S):  # a lost process may still be saving
-            trial.drop_reports_after(find_newest_step(RunDir(run_dir).checkpoints))
+        with lock_file(run.path / MARKER, wait_s=_LOCK_TIMEOUT_S):  # a lost process may still be saving
+            trial.drop_reports_after(retry(find_newest_step, run.checkpoints))
     return trial
 
 
@@ -188,6 +202,7 @@ class RunningTrial:
     def _train(self, run: OpenRun, machines: Machines, run_lock: ExitStack, in_process: bool) -> WorkerResult:
         with run_lock:
             run_lock.callback(self._end)
+            run_lock.enter_context(keep_history_stored(run.dir))
             result = launch(run, self._job, self._data, machines, self._supervisor, in_process=in_process)
             write_end_event(run.dir, result)
         return result
@@ -266,7 +281,7 @@ class RunningTrial:
         is_best = best is not None and best.step == step
         if sweep.keep == "all":
             return is_best or is_last
-        rivals = [other for other in read_trials(self._configs.sweep_dir).values() if other.has_result]
+        rivals = [other for other in read_trials(self._configs.dir.path).values() if other.has_result]
         return is_best and rank_trials([trial, *rivals], metric, sweep.mode)[0] is trial
 
     def _convert(self, report: ScoreReport, seconds: float) -> TrialReport:

@@ -41,11 +41,12 @@ from raylm.tuning.space import (
     read_positive_number,
     sample_point,
 )
-from raylm.tuning.trials import locate_trial, read_trials
+from raylm.tuning.sweep_dir import SweepDir
+from raylm.tuning.trials import read_trials
 
 logger = logging.getLogger(__name__)
 
-MANAGED_SETTINGS = ("run.output", "run.storage_path", "run.overwrite", "training.resume", "export.enabled")
+MANAGED_SETTINGS = ("run.output", "run.overwrite", "training.resume", "export.enabled")
 """Settings that the sweep sets for each trial."""
 _DEFINED_BY = {"loss": "objective", "reward": "rollout.rewards"}
 """For each kind of metric, the setting that determines what it measures."""
@@ -83,26 +84,27 @@ def read_base(config: SweepConfig) -> dict[str, Any]:
 class TrialConfigs:
     """Builds and checks the training configurations of a sweep."""
 
-    def __init__(self, config: SweepConfig, sweep_dir: Path) -> None:
+    def __init__(self, config: SweepConfig, sweep_dir: SweepDir) -> None:
         """Reads the base config and chooses the metric.
 
         Args:
-            sweep_dir: The sweep's output folder, which may already contain trials.
+            sweep_dir: The sweep's output. If it has trials, it must be open.
 
         Raises:
             ConfigError: The base, a key, a condition or the metric is invalid.
         """
         self._base_name = f"base {config.base}" if isinstance(config.base, str) else "base"
         self.config = inline_base(config)
-        self.sweep_dir = sweep_dir
+        self.dir = sweep_dir
         assert isinstance(self.config.base, dict)  # `inline_base` has read the file
         self._base = flatten_overrides(self.config.base)
         self.working_dir: str = make_job_paths_relative(os.getcwd())
         self._checked: dict[str, ResolvedRun] = {}
         self._commits: dict[str, str] = {}
         self._auto_workers: dict[str, int] = {}
-        for number, trial in read_trials(sweep_dir).items():
-            check_locations(self.trial_dir(number), dict(trial.settings), named=self.config)
+        earlier = read_trials(sweep_dir.path) if sweep_dir.has_trials() else {}  # a working copy may be left over
+        for number, trial in earlier.items():
+            check_locations(sweep_dir.locate_trial(number).store, dict(trial.settings), named=self.config)
             for attempt in read_attempts(self.trial_dir(number)):
                 self._commits |= attempt.commits
         self._check_keys()
@@ -131,6 +133,8 @@ class TrialConfigs:
                     raise ConfigError(
                         f"{where}.{key}", "is set by the sweep.", "Remove it, or pass a training config as base=FILE."
                     )
+                if key == "run.storage_path" and where == "space":
+                    raise ConfigError(f"{where}.{key}", "is the same for all trials.", "Remove it.")
                 if key == "checkpoint.keep_last" and where in ("set", "space") and str(config.set.get(key)) != "1":
                     raise ConfigError(f"{where}.{key}", "is always 1 in a sweep.", "Remove it.")
         for key in config.space.keys() & config.set.keys():
@@ -210,15 +214,15 @@ class TrialConfigs:
             )
         managed = {
             "run.output": str(self.trial_dir(number)),
-            "run.storage_path": None,
+            "run.storage_path": self.dir.storage_path,
             "run.overwrite": False,
             "export.enabled": False,
             "checkpoint.keep_last": 1,
             "checkpoint.keep_best": True,
             "checkpoint.metric": self.metric,
             "checkpoint.mode": self.config.mode,
-            "metrics.run_name": f"{self.sweep_dir.name}-{number:04d}",
-            "metrics.group": merged.metrics.group or self.sweep_dir.name,
+            "metrics.run_name": f"{self.dir.path.name}-{number:04d}",
+            "metrics.group": merged.metrics.group or self.dir.path.name,
             "cluster.num_workers": workers,
             "cluster.cpus_per_worker": resources.cpus_per_worker or merged.cluster.cpus_per_worker or 1,
         }
@@ -252,8 +256,8 @@ class TrialConfigs:
         self._auto_workers[size] = max(count, self._auto_workers.get(size, 1))
 
     def trial_dir(self, number: int) -> Path:
-        """Returns the run directory of a trial."""
-        return locate_trial(self.sweep_dir, number)
+        """Returns a trial's run directory, or its working copy."""
+        return self.dir.locate_trial(number).path
 
     def select_best_step(self, config: TrainConfig) -> Settings:
         """Returns settings that export the best checkpoint by the sweep's metric. Empty unless that's an `eval/` metric

@@ -23,6 +23,7 @@ from raylm.runs.run_dir import CONFIG_FILE, MARKER
 from raylm.storage.files import write_atomically
 from raylm.tuning.space import Settings, read_positive_number
 
+TRIALS_FOLDER = "trials"
 TRIAL_FILE = "trial.json"
 TrialState = Literal["unfinished", "finished", "stopped", "failed"]
 TuneResult = dict[str, float | str]
@@ -117,7 +118,7 @@ _TRIAL = TypeAdapter(Trial)
 
 def locate_trial(sweep_dir: Path, number: int) -> Path:
     """Returns a trial's run directory."""
-    return sweep_dir / "trials" / f"{number:04d}"
+    return sweep_dir / TRIALS_FOLDER / f"{number:04d}"
 
 
 def write_trial(sweep_dir: Path, trial: Trial) -> None:

@@ -72,6 +72,11 @@ class Hosts:
         """Ends all processes of a host immediately."""
         self._call("hosts.sh", "off", host)
 
+    def replace(self, host: str) -> None:
+        """Kills all commands on a host and empties its disks, as if a new machine had taken its address."""
+        self.run(host, "sh", "-c", "kill -KILL -1")  # only reaches the host's own processes
+        self.run(host, "sh", "-c", "rm -rf /tmp/ray /mnt/* /dev/shm/* /root/.cache")
+
     def cut(self, host: str) -> None:
         """Disconnects a host from the network."""
         self._call("hosts.sh", "cut", host)

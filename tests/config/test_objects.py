@@ -27,6 +27,7 @@ from raylm.trainer.callbacks.load import load_callback
 from raylm.training.resolve import make_paths_absolute
 from raylm.training.resume.fingerprint import digest_code
 from raylm.tuning.resume import check_functions, check_same_sweep
+from raylm.tuning.sweep_dir import SweepDir
 from raylm.tuning.trial_configs import TrialConfigs
 from raylm.user_code.imports import load_function
 from tests.support.notebook import run_cells
@@ -148,7 +149,7 @@ def test_trials_get_the_objects_of_a_sweep_and_resuming_needs_them(
 
     settings = {"base": TRAIN, "space": {"run.seed": {"choice": [1]}}, "search": "grid"}
     config = load_config(SweepConfig, settings, {f"{section}.objective.function": write(CELL)})
-    trial_configs = TrialConfigs(load_config(SweepConfig, config), tmp_path)
+    trial_configs = TrialConfigs(load_config(SweepConfig, config), SweepDir(tmp_path))
     stored = {key: str(value) for key, value in trial_configs.build_grid()[0].items() if key != "run.seed"}
     assert call_in_worker(trial_configs.build(0, stored)) == 42
     stored = load_config(SweepConfig, config.model_dump(mode="json", exclude_unset=True))

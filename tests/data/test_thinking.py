@@ -20,6 +20,7 @@ from raylm.inference.generate import check_generation
 from raylm.runs.attempts import read_attempts
 from raylm.training.preflight import check_planned_run
 from raylm.training.resolve import resolve
+from raylm.tuning.sweep_dir import SweepDir
 from raylm.tuning.trial_configs import TrialConfigs
 from tests.data.support import bot, user, write_rows
 from tests.data.templates.support import OFFICIAL_TEMPLATES, build_template_tokenizer, if_shared
@@ -106,7 +107,7 @@ def test_all_trials_get_the_choice_and_it_is_logged_once(
     data = str(write_rows(tmp_path / "rows.jsonl", [PLAIN]))
     base = {"model.path": str(model), "data": {"train": data, "eval": data}}
     sweep = {"base": base, "space": {"optimizer.learning_rate": {"choice": [0.1, 0.2]}}, "search": "grid"}
-    trials = TrialConfigs(load_config(SweepConfig, sweep), tmp_path / "sweep")
+    trials = TrialConfigs(load_config(SweepConfig, sweep), SweepDir(tmp_path / "sweep"))
     runs = [trials.check_trial(trials.build(number, point), point) for number, point in enumerate(trials.build_grid())]
     assert [run.config.data.chat_template_kwargs for run in runs] == [OFF, OFF]
     assert caplog.text.count("thinking is off because no reasoning was found in data.train") == 1

@@ -31,7 +31,8 @@ RUN = "s3://data/runs/one"
 TAKE_URIS = {
     "train": "model.path lora.adapter objective.teacher rollout.rewards.path training.resume run.storage_path "
     "data.train.image_folder data.eval.image_folder "
-    "data.train.path data.eval.path data.cache run.output",  # output has its own error, which names run.storage_path
+    "data.train.path data.eval.path data.cache run.output",
+    "sweep": "output",
     "serve": "model adapter adapters speculation.model "
     "models.model models.adapter models.adapters models.speculation.model",
     "chat": "model adapter speculation.model",
@@ -45,7 +46,6 @@ TAKE_URIS = {
 """The path settings that accept a URI. A new one must either handle URIs or be a LocalPath."""
 REFUSED = [
     "train s3://b/a.yaml",
-    "train run.yaml output=s3://b/a",
     "train run.yaml data.template=s3://b/a.yaml",
     "train run.yaml deepspeed.config=s3://b/a.json",
     "train run.yaml training.callbacks=[s3://b/a.py:A]",
@@ -54,8 +54,6 @@ REFUSED = [
     "data preview s3://b/a.yaml",
     "data convert rows.json s3://b/a.jsonl",
     "sweep s3://b/a.yaml",
-    "sweep sweep.yaml output=s3://b/a --dry-run",
-    "sweep --resume s3://b/a",
     "ui s3://b/a",
     "serve s3://b/a.yaml --dry-run",
     "serve model api_key_file=s3://b/a --dry-run",

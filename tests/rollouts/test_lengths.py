@@ -12,6 +12,7 @@ from raylm.errors import ConfigError
 from raylm.runs.attempts import pin_defaults
 from raylm.runs.run_dir import dump_stored_settings
 from raylm.training.preflight import check_run
+from raylm.tuning.sweep_dir import SweepDir
 from raylm.tuning.trial_configs import TrialConfigs
 from tests.support.tiny_model import build_thinking_model, build_tiny_model
 from tests.trainer.support import make_attempt
@@ -78,7 +79,7 @@ def test_a_sweeps_trials_get_the_same_lengths(tmp_path: Path) -> None:
     base = load(build_tiny_model(tmp_path / "model"), "eval_ratio=0.5")
     settings = {"space": {"optimizer.learning_rate": {"choice": [1e-3]}}, "search": "grid"}
     trials = TrialConfigs(
-        load_config(SweepConfig, {"base": dump_stored_settings(base), **settings}), tmp_path / "sweep"
+        load_config(SweepConfig, {"base": dump_stored_settings(base), **settings}), SweepDir(tmp_path / "sweep")
     )
     config = trials.check_trial(base, {}).config
     assert (config.rollout.max_tokens, config.max_seq_len) == (128, 256)

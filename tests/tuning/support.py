@@ -16,6 +16,7 @@ from raylm.runs.metrics import read_metrics
 from raylm.tuning.ray_tune import ResumingSearcher
 from raylm.tuning.recorder import TrialRecorder
 from raylm.tuning.space import Settings
+from raylm.tuning.sweep_dir import SweepDir
 from raylm.tuning.trial_configs import TrialConfigs
 from raylm.tuning.trials import Trial, TrialReport, write_trial
 
@@ -36,13 +37,13 @@ SWEEP = {
 
 def make_trial_configs(folder: Path, **overrides: object) -> TrialConfigs:
     """Returns a sweep that minimizes eval/loss, without a model or data."""
-    return TrialConfigs(load_config(SweepConfig, SWEEP, overrides), folder)
+    return TrialConfigs(load_config(SweepConfig, SWEEP, overrides), SweepDir(folder))
 
 
 def load_sweep(sweep: dict[str, Any], overrides: dict[str, object] | None = None) -> TrialConfigs:
     """Loads the `sweep` fixture, with overrides as `raylm.sweep` takes them."""
     config = load_config(SweepConfig, sweep, overrides or {})
-    return TrialConfigs(config, Path(config.output))
+    return TrialConfigs(config, SweepDir(Path(config.output)))
 
 
 def make_recorder(
@@ -84,7 +85,7 @@ def make_tune_trial(number: int) -> TuneTrial:
 
 def write_checkpoints(configs: TrialConfigs, trial: Trial) -> None:
     """Gives each report a checkpoint, without a model."""
-    writer = CheckpointWriter(configs.trial_dir(trial.number) / "checkpoints", asynchronous=False)
+    writer = CheckpointWriter(configs.dir.locate_trial(trial.number).checkpoints, asynchronous=False)
     for report in trial.reports:
         writer.save({"w": TensorRange(torch.ones(2), 0, (2,))}, CheckpointMeta(report.step))
 

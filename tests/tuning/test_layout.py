@@ -19,6 +19,7 @@ from raylm.training.data.steps import choose_steps
 from raylm.training.planning.hardware import Machines
 from raylm.tuning.datasets import SweepData
 from raylm.tuning.layout import TrialFiles, TrialPlanner
+from raylm.tuning.sweep_dir import SweepDir
 from raylm.tuning.trial_configs import TrialConfigs
 from raylm.tuning.trials import Trial, TrialState, write_trial
 from tests.support.machines import MODELS, describe_machines, describe_run, describe_workload
@@ -36,7 +37,7 @@ def test_each_method_gets_the_fewest_gpus_that_fit(
         "search": "grid",
         "resources": resources,
     }
-    configs = TrialConfigs(load_config(SweepConfig, sweep), tmp_path / "sweep")
+    configs = TrialConfigs(load_config(SweepConfig, sweep), SweepDir(tmp_path / "sweep"))
     planner = TrialPlanner(configs, describe_machines(Gpu("card", 12 * 2**30), 8))
     for settings in configs.build_grid():
         workload = describe_workload(base)

@@ -10,6 +10,7 @@ from raylm.optim.registry import OPTIMIZERS
 from raylm.training.resolve import resolve
 from raylm.tuning.datasets import SweepData
 from raylm.tuning.run import outline_sweep
+from raylm.tuning.sweep_dir import SweepDir
 from raylm.tuning.trial_configs import TrialConfigs, inline_base
 from tests.support.tiny_model import build_tiny_model
 
@@ -52,7 +53,7 @@ def test_the_optimizer_recipe_covers_all_optimizers_and_starts_in_their_suggeste
     monkeypatch.chdir(ROOT)
     monkeypatch.setattr("raylm.tuning.space._read_width", lambda model, revision: 4096)
     config = load_config(SweepConfig, ROOT / "tune/optimizers.yaml")
-    points = TrialConfigs(inline_base(config), Path("sweep")).build_grid()
+    points = TrialConfigs(inline_base(config), SweepDir(Path("sweep"))).build_grid()
     assert len({point["optimizer.name"] for point in points}) == 23
     for point in points:
         low, high = OPTIMIZERS[point["optimizer.name"]].learning_rates
@@ -68,7 +69,7 @@ def test_learning_curve_trials_share_their_validation_set_and_never_stop_early(t
     (tmp_path / "run.yaml").write_text(to_yaml(base))
     overrides = [f"base={tmp_path}/run.yaml", f"data.eval={ROOT}/examples/data/identity_eval.json", "data.sample=0.8"]
     config = load_config(SweepConfig, ROOT / "tune" / "learning_curve.yaml", overrides)
-    trial_configs = TrialConfigs(config, tmp_path / "sweep")
+    trial_configs = TrialConfigs(config, SweepDir(tmp_path / "sweep"))
     trials = [trial_configs.build(0, point) for point in trial_configs.build_grid()]
     assert config.scheduler.name == "none"
     assert {trial.training.early_stopping_patience for trial in trials} == {None}

@@ -78,7 +78,7 @@ def test_a_sweep_is_not_resumed_on_other_rows(
     configs = load_sweep(
         sweep, {f"data.{key}": str(write_dataset(PAIRS[:8], f"{key}.json")) for key in ("train", "eval")}
     )
-    write_trial(configs.sweep_dir, Trial(0, {}, "finished", reports=make_reports([1]), fingerprint=fingerprint()))
+    write_trial(configs.dir.path, Trial(0, {}, "finished", reports=make_reports([1]), fingerprint=fingerprint()))
     make_recorder(configs, fingerprint())
     write_dataset(PAIRS[:7], f"{changed}.json")
     with pytest.raises(DataError, match=f"{name}.* has changed since the earlier trials"):

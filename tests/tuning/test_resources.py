@@ -6,7 +6,6 @@ from typing import Any
 import pytest
 from ray.tune import PlacementGroupFactory
 
-from raylm.cluster.connection import HEAD
 from raylm.cluster.placement import NODE_GROUP, Node
 from raylm.config.load import load_config
 from raylm.config.sweep import ResourcesConfig
@@ -14,7 +13,7 @@ from raylm.config.train import TrainConfig
 from raylm.errors import ClusterError, ConfigError
 from raylm.trainer.job import Resources
 from raylm.tuning.ray_tune import request_resources
-from raylm.tuning.resources import count_local_cpus, plan_resources
+from raylm.tuning.resources import count_local_cpus, limit_to_driver_node, plan_resources
 from tests.tuning.support import make_trial_configs
 
 
@@ -113,7 +112,8 @@ def test_a_local_ray_has_enough_cpus_for_the_requested_trials(monkeypatch: pytes
         count_local_cpus([config(num_workers=2), config(num_workers=4, cpus_per_worker=4)], "auto")
 
 
-def test_only_an_actor_that_trains_holds_the_gpu(tmp_path: Path) -> None:
+def test_only_an_actor_that_trains_holds_the_gpu(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("raylm.tuning.ray_tune.find_driver_node", lambda: Node({"memory": 2**33}, id="head"))
     configs = make_trial_configs(tmp_path, resources={"accelerator_type": "L4", "label_selector": {"team": "a"}})
     resources = Resources(cpus_per_worker=2, use_gpu=True, gpus_per_worker=0.5)
     bundle = {"CPU": 2, "GPU": 0.5, "accelerator_type:L4": 0.001}
@@ -127,7 +127,16 @@ def test_only_an_actor_that_trains_holds_the_gpu(tmp_path: Path) -> None:
     }
     for key, value in on_ray_train.items():
         configs.build(0, {key: value})
-        assert request_resources(configs, resources, {key: value}).required_resources.keys() == {HEAD}
+        on_head = PlacementGroupFactory([{"memory": 2**30}], bundle_label_selector=[{"ray.io/node-id": "head"}])
+        assert request_resources(configs, resources, {key: value}) == on_head
+
+
+@pytest.mark.parametrize(("gib", "expected"), [(0.5, 1), (5.9, 5), (64, 8)])
+def test_the_drivers_memory_limits_the_trials_that_use_ray_train(
+    gib: float, expected: int, caplog: pytest.LogCaptureFixture
+) -> None:
+    assert limit_to_driver_node(8, Node({"memory": gib * 2**30})) == expected
+    assert len(caplog.records) == (expected < 8)
 
 
 def test_a_cluster_that_has_no_gpu_yet_needs_a_choice(caplog: pytest.LogCaptureFixture) -> None:

@@ -23,11 +23,13 @@ from raylm.runs.checkpoints.layout import CheckpointMeta, list_checkpoints, pars
 from raylm.runs.checkpoints.state import TensorRange
 from raylm.runs.checkpoints.writer import CheckpointWriter
 from raylm.runs.metrics import read_metrics
+from raylm.runs.resolve import resolve_model
 from raylm.storage.urls import hide_secrets
 from raylm.trainer.job import Resources
 from raylm.training.planning.hardware import Machines
 from raylm.tuning.datasets import SweepData
 from raylm.tuning.results import finish_sweep
+from raylm.tuning.sweep_dir import SweepDir
 from raylm.tuning.trainable import RunningTrial
 from raylm.tuning.trial_configs import TrialConfigs
 from raylm.tuning.trials import Trial, TrialReport, write_trial
@@ -75,7 +77,7 @@ def test_a_trial_that_overfits_is_ranked_by_its_best_epoch(
     sweep["mode"] = mode
     configs = load_sweep(sweep, {"export_best": False})
     trial = Trial(0, {RATE: 3e-2})
-    write_trial(configs.sweep_dir, trial)
+    write_trial(configs.dir.path, trial)
     data = SweepData(configs.check(), tmp_path)
     running = RunningTrial(trial, configs, data, Resources(threads=1), Machines(host_bytes=0, use_gpu=False))
     while not trial.has_ended:
@@ -86,7 +88,7 @@ def test_a_trial_that_overfits_is_ranked_by_its_best_epoch(
     assert [report.step for report in trial.reports] == [1, 2, 3, 4]
     assert (result.value, result.step) == {"min": min, "max": max}[mode](losses)
     assert (result.export_dir, result.export_failed) == (None, False)
-    kept = list_checkpoints(configs.sweep_dir / "best/checkpoints")
+    kept = list_checkpoints(configs.dir.path / "best/checkpoints")
     assert [parse_checkpoint_step(path) for path in kept] == [step]
     assert result.checkpoint == str(kept[0])
     best = load_config(TrainConfig, result.best_config)
@@ -99,6 +101,8 @@ def test_a_trial_that_overfits_is_ranked_by_its_best_epoch(
     assert Path(unlinked.export_dir, "model.safetensors").is_file()
     assert read_record(Path(unlinked.export_dir)).step == step
     assert not unlinked.export_failed
+    for name in ("", "best", "best/export"):
+        assert resolve_model(str(configs.dir.path / name)).weights == unlinked.export_dir
 
 
 def test_a_training_metric_keeps_and_exports_its_last_report(sweep: dict[str, Any], tmp_path: Path) -> None:
@@ -106,7 +110,7 @@ def test_a_training_metric_keeps_and_exports_its_last_report(sweep: dict[str, An
     sweep["base"] |= {"checkpoint.interval_steps": 1, "schedule.name": "linear", "schedule.warmup_steps": 0}
     configs = load_sweep(sweep, {"metric": "train/learning_rate", "mode": "max"})
     trial = Trial(0, {RATE: 3e-2})
-    write_trial(configs.sweep_dir, trial)
+    write_trial(configs.dir.path, trial)
     data = SweepData(configs.check(), tmp_path)
     running = RunningTrial(trial, configs, data, Resources(threads=1), Machines(host_bytes=0, use_gpu=False))
     while not trial.has_ended:
@@ -116,7 +120,7 @@ def test_a_training_metric_keeps_and_exports_its_last_report(sweep: dict[str, An
     lines = [line for line in read_metrics(configs.trial_dir(0)) if "train/loss" in line]
     assert [report.value for report in trial.reports] == [line["train/learning_rate"] for line in lines]
     assert result.value == trial.last.value < trial.reports[0].value
-    assert [parse_checkpoint_step(path) for path in list_checkpoints(configs.sweep_dir / "best/checkpoints")] == [4]
+    assert [parse_checkpoint_step(path) for path in list_checkpoints(configs.dir.path / "best/checkpoints")] == [4]
     assert read_record(Path(result.export_dir)).step == 4
     (row,) = result.ranking.rows
     assert row.step_s == statistics.median(line["train/step_s"] for line in lines)
@@ -202,7 +206,9 @@ def test_in_a_job_the_best_configuration_has_absolute_inputs_and_the_run_dir_of_
     (tmp_path / "rows.json").touch()
     base = {"model": {"path": "m"}, "data": {"train": "rows.json", "eval_ratio": 0}, "run": run}
     space = {"optimizer.learning_rate": {"choice": [0.5]}}
-    trial_configs = TrialConfigs(load_config(SweepConfig, {"base": base, "space": space, "search": "grid"}), tmp_path)
+    trial_configs = TrialConfigs(
+        load_config(SweepConfig, {"base": base, "space": space, "search": "grid"}), SweepDir(tmp_path)
+    )
     trial = Trial(0, {"optimizer.learning_rate": 0.5}, "finished", reports=[TrialReport(1, 2.0, 1, 8)])
     result = finish_sweep(trial_configs, [trial], interrupted=False)
     assert result.best_config is not None

@@ -73,7 +73,7 @@ def driver(monkeypatch: pytest.MonkeyPatch) -> mock.MagicMock:
             trial = recorder.trials[number]
             trial.state = "finished" if number else "failed"
             trial.reports = make_reports([2, 1, 3], recorder.configs.config.mode)
-            write_trial(recorder.configs.sweep_dir, trial)
+            write_trial(recorder.configs.dir.path, trial)
         functions.after_trials()
 
     functions = mock.MagicMock()

@@ -45,7 +45,7 @@ class Counter(raylm.Callback):
 def start(sweep: dict[str, Any], tmp_path: Path) -> Iterator[Start]:
     def start_trial(trial: Trial, overrides: dict[str, object]) -> RunningTrial:
         configs = load_sweep(sweep, overrides)
-        write_trial(configs.sweep_dir, trial)
+        write_trial(configs.dir.path, trial)
         running = RunningTrial(
             trial,
             configs,
@@ -247,7 +247,7 @@ def actor(sweep: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
         trial_name = "0000"
 
         def setup(self, config: dict[str, Any]) -> None:
-            super().setup(config, configs, data, Resources(threads=1), Machines(host_bytes=0, use_gpu=False))
+            super().setup(config, configs, data, Resources(threads=1), Machines(host_bytes=0, use_gpu=False), {})
 
     monkeypatch.setattr("ray.tune.trainable.trainable.DEFAULT_STORAGE_PATH", str(tmp_path / "ray"))
     for name in ("quiet_ray", "set_up_worker_logging"):  # they would change the logging of later tests

@@ -12,6 +12,7 @@ import yaml
 from raylm.config.load import load_config
 from raylm.config.sweep import SweepConfig
 from raylm.errors import ClusterError, ConfigError, DataError, ModelError, RaylmError
+from raylm.tuning.sweep_dir import SweepDir
 from raylm.tuning.trial_configs import TrialConfigs
 from tests.support.conversations import PAIRS
 from tests.support.settings import PLAIN_FULL
@@ -34,7 +35,7 @@ def settings(tiny_model_dir: Path, write_dataset: Any, tmp_path: Path) -> dict[s
 
 def make_trial_configs(settings: dict[str, Any], overrides: dict[str, Any] | None = None) -> TrialConfigs:
     config = load_config(SweepConfig, settings, overrides or {})
-    return TrialConfigs(config, Path(config.output))
+    return TrialConfigs(config, SweepDir(Path(config.output)))
 
 
 def test_a_trial_has_its_own_folder_and_leaves_no_model(settings: dict[str, Any], tmp_path: Path) -> None:
@@ -76,7 +77,7 @@ def test_trials_keep_the_date_on_which_the_sweep_started(
     on_day(23)
     started = make_trial_configs(settings)
     on_day(24)
-    resumed = TrialConfigs(started.config, started.sweep_dir)
+    resumed = TrialConfigs(started.config, started.dir)
     assert [sweep.build(7, {}).data.date for sweep in (started, resumed)] == [date(2026, 12, 23)] * 2
 
 
@@ -115,7 +116,7 @@ def test_rows_are_held_out_if_the_metric_needs_them(
 
 def test_keep_last_can_only_be_one(settings: dict[str, Any]) -> None:
     config = load_config(SweepConfig, settings, ["set.checkpoint.keep_last=1"])
-    assert TrialConfigs(config, Path(config.output)).build(0, {}).checkpoint.keep_last == 1
+    assert TrialConfigs(config, SweepDir(Path(config.output))).build(0, {}).checkpoint.keep_last == 1
     with pytest.raises(ConfigError) as caught:
         make_trial_configs(settings, {"set.checkpoint.keep_last": 2})
     assert caught.value.where == "set.checkpoint.keep_last"

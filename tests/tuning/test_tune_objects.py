@@ -19,8 +19,8 @@ from raylm.config.load import load_config, to_yaml
 from raylm.config.sweep import SweepConfig
 from raylm.data.snapshots.objects import load_with_objects
 from raylm.errors import ConfigError
-from raylm.tuning.run import MARKER, SWEEP_FILE
 from raylm.tuning.space import sample_point
+from raylm.tuning.sweep_dir import MARKER, SWEEP_FILE
 from raylm.tuning.tune_objects import build_scheduler
 from tests.tuning.support import RATE, SWEEP, make_reports, make_trial_configs, make_tune_trial
 

@@ -16,6 +16,7 @@ from raylm.training.resolve import resolve
 from raylm.tuning.ranking import build_ranking
 from raylm.tuning.ray_tune import ResumingSearcher
 from raylm.tuning.space import Settings
+from raylm.tuning.sweep_dir import SweepDir
 from raylm.tuning.trial_configs import TrialConfigs
 from raylm.tuning.trials import Trial, find_best, read_trials, write_trial
 from tests.tuning.support import RATE, SWEEP, load_sweep, make_recorder, make_reports
@@ -36,7 +37,7 @@ def by_optimizer(settings: Settings) -> float:
 
 
 def make_configs(folder: Path, **overrides: object) -> TrialConfigs:
-    return TrialConfigs(load_config(SweepConfig, {"base": SWEEP["base"]}, overrides), folder)
+    return TrialConfigs(load_config(SweepConfig, {"base": SWEEP["base"]}, overrides), SweepDir(folder))
 
 
 def walk(

@@ -41,21 +41,24 @@ def check_cluster(config: TrainConfig, run: RunDir, resources: Resources) -> Non
 
 
 def check_trial_nodes(configs: Sequence[TrainConfig], resources: Resources, scratch: Path) -> None:
-    """Like `check_cluster`, but for a sweep's trials, which also read small datasets on their own nodes.
+    """Like `check_cluster`, but for a sweep's trials. In a folder, they also read small datasets on their own nodes.
 
     Args:
         scratch: A new folder in the sweep's `output`.
     """
+    is_stored = bool(resolve_storage_uri(configs[0]))
     files = []
     for config in configs:
         check_device(config, on_gpu=resources.use_gpu)
-        sources = (*config.data.train, *config.data.eval)
+        sources = () if is_stored else (*config.data.train, *config.data.eval)
         files += [*list_worker_inputs(config), *(source.path for source in sources if os.path.exists(source.path))]
     hosts = _find_hosts(configs[0], resources)
     check_nodes(configs[0], hosts)
-    for hostnames in find_missing([str(scratch)], hosts, os.W_OK).values():
+    for hostnames in find_missing([] if is_stored else [str(scratch)], hosts, os.W_OK).values():
         problem = f"{scratch.parent} is not the same folder on {join_names(hostnames)}, or is read-only there."
-        raise ClusterError("output", problem, "Set it to a folder that all nodes share.")
+        raise ClusterError(
+            "output", problem, "Set it to a folder that all nodes share, or to a URI such as s3://bucket/sweep."
+        )
     _check_files(files, hosts)
 
 

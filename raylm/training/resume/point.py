@@ -25,7 +25,7 @@ from raylm.runs.metrics import read_metrics
 from raylm.runs.run_dir import RunDir, describe_existing_result, dump_stored_settings
 from raylm.runs.storage import restore_history
 from raylm.runs.untrusted import check_locations
-from raylm.storage.filesystem import format_path
+from raylm.storage.filesystem import format_path, get_scheme, join_url
 from raylm.storage.remote_path import AnyPath, parse_path, to_location
 from raylm.storage.urls import hide_secrets
 from raylm.utils.display import shorten_paths
@@ -188,9 +188,12 @@ def name_output_in_advice(config: TrainConfig) -> Iterator[None]:
 
 
 def format_output(settings: Mapping[str, Any]) -> str:
-    """Returns the shortest `output` that selects the run with these stored settings."""
+    """Returns an `output` that selects the run with these stored settings."""
     output: str = settings["run"]["output"]
-    return output if settings["run"]["storage_path"] else shorten_paths(output)
+    storage: str | None = settings["run"]["storage_path"]
+    if storage and get_scheme(storage):  # the user may have passed it as part of `output`
+        return join_url(storage, output)
+    return output if storage else shorten_paths(output)
 
 
 def describe_resume(config: TrainConfig, step: int, num_steps: int, previous_num_steps: int | None) -> str:

@@ -18,7 +18,7 @@ from raylm.runs.metrics import METRICS_FILE
 from raylm.runs.run_dir import CONFIG_FILE
 from raylm.runs.run_dir import MARKER as RUN_MARKER
 from raylm.storage.locks import is_locked
-from raylm.tuning.run import MARKER as SWEEP_MARKER
+from raylm.tuning.sweep_dir import MARKER as SWEEP_MARKER
 from raylm.ui.folder import NotFoundError, locate
 
 Kind = Literal["run", "sweep", "evaluation"]

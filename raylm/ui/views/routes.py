@@ -23,7 +23,7 @@ from raylm.reports.pages.render import render
 from raylm.reports.run_report import NUM_OUTLIERS, render_run_details
 from raylm.runs.events import Phase, describe_phase, read_events
 from raylm.runs.run_dir import MARKER, RunDir
-from raylm.tuning.run import SWEEP_FILE
+from raylm.tuning.sweep_dir import SWEEP_FILE
 from raylm.ui.commands.manager import CommandManager
 from raylm.ui.fine_tuning.checks import IMPORT_LOCK
 from raylm.ui.fine_tuning.fields import add_form_labels

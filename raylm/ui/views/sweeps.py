@@ -9,7 +9,7 @@ from raylm.errors import RunDirError
 from raylm.storage.locks import is_locked
 from raylm.tuning.ranking import build_ranking
 from raylm.tuning.report import ListedSweep, list_sweep
-from raylm.tuning.run import MARKER, SWEEP_FILE
+from raylm.tuning.sweep_dir import MARKER, SWEEP_FILE
 from raylm.tuning.trials import read_trials
 from raylm.ui.views.catalog import Catalog
 

@@ -21,6 +21,7 @@ from raylm.errors import ConfigError
 from raylm.optim.build import build_optimizer, check_optimizer
 from raylm.runs.metrics import read_metrics
 from raylm.training.checks.optimizer import check_own_optimizer
+from raylm.tuning.sweep_dir import SweepDir
 from raylm.tuning.trial_configs import TrialConfigs
 from tests.data.support import write_rows
 from tests.optim import own
@@ -119,7 +120,7 @@ def test_a_sweep_passes_whole_numbers(dimension: dict[str, Any], tiny_model_dir:
     base = {"model": tiny_model_dir, "data": data, "method": "lora", "learning_rate": RATE}
     base["optimizer.name"] = "torch.optim:Muon"  # it loops over range(ns_steps)
     sweep = {"base": base, "space": {"optimizer.options.ns_steps": dimension}, "search": "grid"}
-    checked = TrialConfigs(load_config(SweepConfig, sweep), tmp_path / "sweep").check()
+    checked = TrialConfigs(load_config(SweepConfig, sweep), SweepDir(tmp_path / "sweep")).check()
     assert {repr(resolved.config.optimizer.options["ns_steps"]) for _, resolved in checked} == {"4", "6"}
 
 

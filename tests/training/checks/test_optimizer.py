@@ -27,6 +27,7 @@ from raylm.training.planning.optimizer_state import estimate_state_bytes
 from raylm.training.preflight import check_run
 from raylm.training.resolve import make_inputs_absolute
 from raylm.training.resume.fingerprint import digest_code
+from raylm.tuning.sweep_dir import SweepDir
 from raylm.tuning.trial_configs import TrialConfigs
 from raylm.user_code.imports import name_object
 from tests.data.support import write_rows
@@ -255,7 +256,7 @@ def test_it_is_swept_beside_built_in_names(tiny_model_dir: Path, tmp_path: Path,
     def check(*rates: dict[str, Any]) -> list[raylm.TrainConfig]:
         space = {"optimizer": {"choice": ["adamw", optimizer]}, "learning_rate": list(rates)}
         settings = {"base": {"model": tiny_model_dir, "data": data}, "space": space, "search": "grid"}
-        configs = TrialConfigs(load_config(SweepConfig, settings), tmp_path / "sweep")
+        configs = TrialConfigs(load_config(SweepConfig, settings), SweepDir(tmp_path / "sweep"))
         return [resolved.config for _, resolved in configs.check()]
 
     *_, last = check({"choice": [0.5], "when": {"optimizer.name": optimizer}}, suggested)

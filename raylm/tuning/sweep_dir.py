@@ -1,0 +1,145 @@
+"""Where a sweep is kept: a folder, or object storage with a working copy on the driver's node.
+
+In object storage, each trial is an ordinary stored run (runs/storage.py), and the driver uploads the sweep's own files
+whenever it writes them. There's no lock, so a resumed sweep takes over, and the earlier driver stops at its next write.
+"""
+
+import os
+import secrets
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from dataclasses import dataclass, field, replace
+from functools import partial
+from pathlib import Path
+from typing import Self
+
+from raylm.errors import RunDirError
+from raylm.runs import run_dir
+from raylm.runs.attempts import ATTEMPTS_FILE
+from raylm.runs.events import EVENTS_FILE
+from raylm.runs.metrics import METRICS_FILE
+from raylm.runs.run_dir import CONFIG_FILE, RunDir, locate_working_copies
+from raylm.runs.storage import restore_history
+from raylm.storage.filesystem import get_scheme, join_url
+from raylm.storage.locks import lock_file
+from raylm.storage.remote_path import AnyPath, RemotePath, copy_file, delete_path, list_names, retry, to_location
+from raylm.storage.urls import to_local_path
+from raylm.tuning.trials import TRIAL_FILE, TRIALS_FOLDER, locate_trial
+
+SWEEP_FILE = "sweep.yaml"
+MARKER = ".raylm-sweep"
+"""Marks a folder as a raylm sweep, since other tools also write a `sweep.yaml`. The driver locks it, or in object
+storage, writes its token there."""
+_TRIAL_FILES = (TRIAL_FILE, CONFIG_FILE, ATTEMPTS_FILE, METRICS_FILE, EVENTS_FILE)
+"""What the driver needs to rank, chart and export earlier trials. A trial that resumes fetches the rest."""
+_THREADS = 32
+
+
+@dataclass(frozen=True, slots=True)
+class SweepDir:
+    """A sweep's location.
+
+    Attributes:
+        path: The sweep's folder, or the working copy if it has a `uri`.
+        token: Identifies this driver.
+    """
+
+    path: Path
+    uri: str | None = None
+    token: str = field(default_factory=lambda: secrets.token_hex(8))
+
+    @classmethod
+    def locate(cls, location: str) -> Self:
+        """Returns the sweep in a folder or at a URI, which needn't exist."""
+        if not get_scheme(location):
+            return cls(Path(os.path.abspath(to_local_path(location))))
+        store = RemotePath.from_url(location)
+        return cls(locate_working_copies(store.parent.url) / store.name, store.url)
+
+    def __str__(self) -> str:
+        return to_location(self.store)
+
+    @property
+    def store(self) -> AnyPath:
+        """Where the sweep is kept: its URI, or else its folder."""
+        return RemotePath.from_url(self.uri) if self.uri else self.path
+
+    @property
+    def storage_path(self) -> str | None:
+        """The trials' `run.storage_path`."""
+        return to_location(self.store.parent) if self.uri else None
+
+    def locate_trial(self, number: int) -> RunDir:
+        """Returns a trial's run directory."""
+        path = locate_trial(self.path, number)
+        return RunDir(path, uri=self.uri and join_url(self.uri, path.relative_to(self.path).as_posix()))
+
+    def has_trials(self) -> bool:
+        """Returns whether this is a sweep with trials to continue."""
+        store = self.store
+        return (store / MARKER).is_file() and any(map(list_names, (store / TRIALS_FOLDER).glob("[0-9]*")))
+
+    def check_unused(self) -> None:
+        """Raises RunDirError unless it's empty, or belongs to a sweep that ended before its first trial."""
+        store = self.store
+        if self.has_trials():
+            remedy = "Choose another output, or continue it with resume=auto."
+            raise RunDirError(str(store), "contains another sweep.", remedy)
+        if store.is_file() or (list_names(store) and not (store / MARKER).is_file()):
+            raise RunDirError(str(store), "is not empty and contains no sweep.", "Choose another output.")
+
+    @contextmanager
+    def open(self) -> Iterator[None]:
+        """Locks the folder until the block ends, and fills a working copy. A driver elsewhere isn't disturbed yet."""
+        with lock_file(self.path / MARKER):
+            if self.uri:
+                if not (self.store / MARKER).is_file():
+                    (self.store / MARKER).write_bytes(b"")
+                self._restore()
+            yield
+
+    def take_over(self) -> None:
+        """Makes this driver a stored sweep's only writer, and fetches what an earlier one has written meanwhile."""
+        if self.uri:
+            (self.store / MARKER).write_bytes(self.token.encode())
+            self._restore(claims_trials=True)
+
+    def check_ownership(self) -> None:
+        """Raises RunDirError if a newer driver has taken over. Call it before changing anything that's stored."""
+        marker = self.store / MARKER
+        if self.uri and not (retry(marker.is_file) and retry(marker.read_text) == self.token):
+            remedy = "Give each job its own output."
+            raise RunDirError(str(self.store), "was deleted or taken over by a newer job.", remedy)
+
+    def claim_trial(self, number: int) -> RunDir:
+        """Returns a trial's run directory for this driver to write to. Any earlier workers can no longer save there."""
+        run = replace(self.locate_trial(number), token=self.token)
+        if self.uri:
+            self.check_ownership()
+            retry((run.store / run_dir.MARKER).write_bytes, self.token.encode())
+        return run
+
+    def upload(self, file: Path) -> str:
+        """Stores a file that was just written below `path`, and returns its location."""
+        target = self.store / file.relative_to(self.path).as_posix()
+        if self.uri:
+            self.check_ownership()
+            retry(copy_file, file, target)
+        return to_location(target)
+
+    def _restore(self, *, claims_trials: bool = False) -> None:
+        for name in (TRIALS_FOLDER, SWEEP_FILE):
+            delete_path(self.path / name)
+        if (self.store / SWEEP_FILE).is_file():
+            copy_file(self.store / SWEEP_FILE, self.path / SWEEP_FILE)
+        numbers = [int(name) for name in list_names(self.store / TRIALS_FOLDER) if name.isdecimal()]
+        with ThreadPoolExecutor(_THREADS) as threads:
+            list(threads.map(partial(self._restore_trial, claims=claims_trials), numbers))
+
+    def _restore_trial(self, number: int, *, claims: bool) -> None:
+        run = self.locate_trial(number)
+        if claims and (run.store / TRIAL_FILE).is_file():
+            self.claim_trial(number)
+        run.path.mkdir(parents=True)
+        retry(restore_history, run, _TRIAL_FILES)
