@@ -1,6 +1,7 @@
 """Isolated hosts on this machine (hosts.sh), each with its own network, processes and /tmp."""
 
 import os
+import shutil
 import subprocess
 import sys
 import tempfile
@@ -73,9 +74,10 @@ class Hosts:
         self._call("hosts.sh", "off", host)
 
     def replace(self, host: str) -> None:
-        """Kills all commands on a host and empties its disks, as if a new machine had taken its address."""
+        """Kills all commands on a host and deletes its Ray files and cache, as if a new machine had its address."""
         self.run(host, "sh", "-c", "kill -KILL -1")  # only reaches the host's own processes
-        self.run(host, "sh", "-c", "rm -rf /tmp/ray /mnt/* /dev/shm/* /root/.cache")
+        for name in ("tmp/ray", "mnt/cache"):
+            shutil.rmtree(self.folder / host / name, ignore_errors=True)
 
     def cut(self, host: str) -> None:
         """Disconnects a host from the network."""
