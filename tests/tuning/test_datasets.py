@@ -15,7 +15,7 @@ from tests.support.stages import configure_sft
 from tests.tuning.support import load_sweep
 
 HELD_OUT = {"data.eval": [], "data.eval_ratio": 0.3}
-NO_EVALUATION = {"data.eval": [], "training.eval_interval_steps": None}
+NO_EVALUATION = {"data.eval": [], "data.eval_ratio": 0, "training.eval_interval_steps": None}
 
 
 @pytest.mark.integration
