@@ -129,6 +129,21 @@ HEADLINES = (
         reason="Frozen blocks have no gradients and no optimizer state on any device. Activations are not counted.",
     ),
     Headline(
+        title="LoRA sweep",
+        workload="SmolLM2-135M, short Alpaca rows with a quarter shared",
+        script="sweep_vs_transformers",
+        quantity="CPU seconds",
+        better="lower",
+        other="Transformers",
+        measured="The other side is `Trainer.hyperparameter_search` with Optuna. Both start, try six learning rates "
+        "with 20 steps and four validations each, and save the best model, merged. The details add a LISA sweep's "
+        "checkpoints, and how long training waits for them.",
+        depends_on_cpu="partly",
+        reason="On any device, raylm starts Ray and checks the model first, which matters less in longer trials. Its "
+        "steps compute the shared system prompt once, have no padding, and skip the output layer on prompts. That "
+        "saves time only if the device is fully used, and batches this small don't fill a GPU.",
+    ),
+    Headline(
         title="Multiple-choice evaluation",
         workload="SmolLM2-135M, ARC-Easy",
         script="evaluation",

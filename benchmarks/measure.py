@@ -51,6 +51,7 @@ RUNS = {
     "alignment_vs_trl": "--objective dpo --rounds 3 --steps 2 --pairs 4 --keep-memory",
     "grpo_vs_trl": "--rounds 3",
     "lisa_memory": "--rounds 3 --steps 6 --interval-steps 1 --tokens 256",
+    "sweep_vs_transformers": "--data DATA/llamafactory-demo/alpaca_en_demo.json --rounds 3 --lisa-rounds 1",
     "evaluation": "--data DATA/eval/llm-foundry --task arc_easy --rounds 3 --rows 60",
     "tokenizing": "--rounds 3 --rows 80000",
     "serve_overhead": "--rounds 3",

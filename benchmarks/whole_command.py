@@ -55,7 +55,8 @@ MIXED_ROWS_PER_STEP = 3
 MAX_HELD_OUT_ROWS = 32
 LEARNING_RATES = {"LoRA": 4e-4, "LISA": 1e-4}
 TRAINED_PARAMETERS = {"LoRA": 4_884_480, "LISA": 35_392_320}
-ON_RAY = "raylm on Ray Train"
+OBSERVER = ROOT / "benchmarks/observer"
+STEPS = "steps.jsonl"
 EXPORT = "out/export"
 TRAINER_FLAGS = "--do_train --num_train_epochs 1 --per_device_train_batch_size 1 --use_cpu --report_to none"
 LENGTHS_PROGRAM = """
@@ -108,13 +109,14 @@ class TrainingSet:
 
 @dataclass(frozen=True)
 class TrainCommand:
-    """A shell command that reads the files of `write_inputs`, and leaves a complete model in EXPORT."""
+    """A shell command that trains on the files in its working directory, and leaves a complete model there."""
 
     tool: str
     method: Method
     data: TrainingSet
     line: str
     num_steps: int
+    on_ray: bool = False
 
     @property
     def name(self) -> str:
@@ -189,7 +191,7 @@ def build_raylm_command(method: Method, data: TrainingSet, *, on_ray: bool = Fal
         line += " method=lisa lisa.interval_steps=1"
     if on_ray:  # like a GPU, any node selector sends a single worker through Ray Train
         line += " " + shlex.quote('cluster.label_selector={market: "!spot"}')
-    return TrainCommand(ON_RAY if on_ray else "raylm", method, data, line, data.num_steps)
+    return TrainCommand("raylm on Ray Train" if on_ray else "raylm", method, data, line, data.num_steps, on_ray)
 
 
 def build_lmflow_command(method: Method, data: TrainingSet, python: str, script: str) -> TrainCommand:
@@ -260,10 +262,10 @@ def list_commands(short: TrainingSet, mixed: TrainingSet, options: argparse.Name
 
 def run_command(command: TrainCommand, folder: Path) -> dict[str, float]:
     """Runs a command in the folder with its inputs, and returns its costs. Exits with its log if it fails."""
-    steps_file = folder / "steps.jsonl"
+    steps_file = folder / STEPS
     steps_file.touch()
     variables = {
-        "PYTHONPATH": f"{ROOT / 'benchmarks/observer'}:{ROOT}",
+        "PYTHONPATH": f"{OBSERVER}:{ROOT}",
         "BENCHMARK_STEPS": steps_file,
         "CUDA_VISIBLE_DEVICES": "",
         "OMP_NUM_THREADS": "1",
@@ -299,7 +301,7 @@ def run_command(command: TrainCommand, folder: Path) -> dict[str, float]:
 
 def check_steps(command: TrainCommand, steps: Sequence[Step]) -> None:
     """Exits if a command didn't do the work that it's compared on."""
-    expected = {"trained": TRAINED_PARAMETERS[command.method], "threads": 1, "on_ray": command.tool == ON_RAY}
+    expected = {"trained": TRAINED_PARAMETERS[command.method], "threads": 1, "on_ray": command.on_ray}
     found = [{name: step[name] for name in expected} for step in steps]
     if found != [expected] * command.num_steps:
         raise SystemExit(f"{command.name} should take {command.num_steps} steps with {expected}, but took {found}.")

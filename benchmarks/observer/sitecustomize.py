@@ -38,6 +38,7 @@ def observe_steps() -> None:
             "state_bytes": sum(value.nbytes for state in optimizer.state.values() for value in state.values()),
             "threads": torch.get_num_threads(),
             "on_ray": "RAY_RAYLET_PID" in os.environ,
+            "raylm": getattr(sys.modules.get("raylm"), "__file__", None),
         }
         passes.clear()
         with open(os.environ["BENCHMARK_STEPS"], "a") as file:

@@ -9,6 +9,7 @@ from xml.etree import ElementTree
 from benchmarks import measure
 from benchmarks.charts import draw_comparisons
 from benchmarks.headlines import HEADLINES
+from benchmarks.sweep_vs_transformers import Sweep, summarize_checkpoints
 from raylm.optim.learning_rate import choose_learning_rate
 
 
@@ -98,9 +99,11 @@ def test_the_readme_quotes_the_comparison_with_lmflow() -> None:
 
 def test_the_readme_quotes_where_raylm_loses() -> None:
     ratios = {}
+    results = measure.stored_results()
     for headline in HEADLINES:
-        rounds = measure.stored_results()[headline.script]["result"]["rounds"][headline.quantity]
-        ratios[headline.script] = statistics.median(measure.list_ratios(headline, rounds))
+        if measure.is_measured(headline, results):
+            rounds = results[headline.script]["result"]["rounds"][headline.quantity]
+            ratios[headline.script] = statistics.median(measure.list_ratios(headline, rounds))
     readme = read_prose("README.md")
     assert f"tokenizes {1 - ratios['tokenizing']:.0%} slower" in readme
     assert f"server is {1 - ratios['serve_overhead']:.0%} slower" in readme
@@ -120,6 +123,12 @@ def test_the_comparison_page_quotes_every_whole_command() -> None:
         mark = "†" if costs["runs"] == 1 else ""
         expected = f"{costs['CPU seconds']:.0f} ({costs['peak memory, MiB'] / 1024:.1f} GiB){mark}"
         assert rows[case][tools.index(tool)] == expected
+
+
+def test_a_sweeps_checkpoints_are_replayed_only_if_that_predicts_the_measured_count() -> None:
+    scores = {"0.001": [3.0, 2.0], "0.002": [2.0, 1.0]}  # three checkpoints in this order, and two in the other
+    assert list(summarize_checkpoints(Sweep({"checkpoints": 3}, scores)).values()) == [3 / 4, 2.5 / 4]
+    assert list(summarize_checkpoints(Sweep({"checkpoints": 4}, scores)).values()) == [1]
 
 
 def test_every_script_is_measured() -> None:
