@@ -181,7 +181,7 @@ class DataConfig(BaseConfig):
     eval_ratio: Annotated[float, Field(ge=0, lt=1)] | Literal["auto"] | None = None
     """Fraction of `data.train` to hold out as a validation set, such as 0.05. A hash of each row's prompt decides, so
     every run holds out the same rows, and the fraction is approximate. `auto`, a sweep's default, takes 10%, or about
-    1,000 rows of a larger dataset. Can't be combined with `data.eval`."""
+    1,000 rows of a larger dataset (of each window, if it's streamed). Can't be combined with `data.eval`."""
     train_ratio: float = Field(default=1.0, gt=0, le=1)
     """Fraction of each dataset's training rows to use. Unlike `data.sample`, it leaves the validation set unchanged.
     Smaller fractions are subsets of larger ones. Reports count rows and tokens before it's applied."""

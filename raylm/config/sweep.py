@@ -42,6 +42,7 @@ _TUNE_CLASSES = {"search": ("Searcher", "BasicVariantGenerator"), "scheduler": (
 """Setting -> the classes of Ray Tune whose instances it accepts."""
 _EXHAUSTIVE = ("grid", "walk")
 """Searches that try every combination, and so end by themselves."""
+_COUNTERPARTS = {"run.output": "output", "export.enabled": "export_best"}
 _SECRET_ENDINGS = ("key", "token", "secret", "password")
 _MAX_DEPTH = 6
 """Levels of nested arguments that are described. Objects may refer to each other."""
@@ -114,16 +115,17 @@ def _add_default_mode(values: ValueT) -> ValueT | dict[str, Any]:
     return values
 
 
-def _move_lists_to_space(values: ValueT) -> ValueT | dict[str, Any]:
-    """Reads a list for a setting that takes a single value as the values to try."""
+def _take_from_set(values: ValueT) -> ValueT | dict[str, Any]:
+    """Moves training settings to where they apply in a sweep. A list in place of a single value joins the space."""
     if not (isinstance(values, dict) and isinstance(values.get("set"), dict)):
         return values
     settings = flatten_overrides(values["set"])
-    lists = {key: value for key, value in settings.items() if isinstance(value, list) and not may_be_list(key)}
+    own = {name: settings.pop(key) for key, name in _COUNTERPARTS.items() if key in settings}
     space = values.get("space", {})
-    if not (lists and isinstance(space, dict)):
-        return values
-    return values | {"set": {key: settings[key] for key in settings if key not in lists}, "space": space | lists}
+    if isinstance(space, dict):
+        lists = [key for key, value in settings.items() if isinstance(value, list | tuple) and not may_be_list(key)]
+        space = space | {key: settings.pop(key) for key in lists}
+    return own | values | {"set": settings, "space": space}
 
 
 def _wrap_name_in_section(value: ValueT) -> ValueT | dict[str, str]:
@@ -216,8 +218,9 @@ class SweepConfig(BaseConfig):
     """Search space, mapping dotted training settings to the values to try. In a list of alternatives, the first whose
     `when` matches is used. On the command line, `optimizer=[adamw,lion]` adds a setting too."""
     metric: str | None = None
-    """Metric from metrics.jsonl that ranks the trials. Default: `eval/loss`, on rows that are held out if there's no
-    validation set. With `data.eval_ratio=0`, it's the last step's `train/loss`, which is noisy."""
+    """Metric from metrics.jsonl that ranks the trials. Default: `checkpoint.metric`, which is `eval/loss`, on rows
+    that are held out if there's no validation set. With `data.eval_ratio=0`, or for `online_distill` without rewards,
+    it's the last step's `train/loss`, which is noisy."""
     mode: Literal["min", "max"] = "min"
     """Whether the metric is minimized or maximized. Default: `max` for accuracies and rewards, otherwise `min`."""
     search: Annotated[SearchConfig | TuneObject, _validate_as(SearchConfig), BeforeValidator(_wrap_name_in_section)] = (
@@ -236,7 +239,7 @@ class SweepConfig(BaseConfig):
     """Export the best checkpoint to `output`/best/export."""
 
     _add_mode = model_validator(mode="before")(_add_default_mode)
-    _move_lists = model_validator(mode="before")(_move_lists_to_space)
+    _take_settings = model_validator(mode="before")(_take_from_set)
 
     @property
     def search_name(self) -> str:
@@ -245,8 +248,9 @@ class SweepConfig(BaseConfig):
             return self.search.name
         if any(one.is_range and not one.points for alternatives in self.space.values() for one in alternatives):
             return "random"
-        has_scheduler = self.scheduler.name != "none"
-        return "grid" if LEARNING_RATE_KEY in self.space or (self.space and has_scheduler) else "walk"
+        # A single rate for some of the combinations is where their walks start.
+        lists_rates = any(one.has_several_values or not one.when for one in self.space.get(LEARNING_RATE_KEY, ()))
+        return "grid" if lists_rates or (self.space and self.scheduler.name != "none") else "walk"
 
     @property
     def searched_keys(self) -> list[str]:

@@ -49,7 +49,7 @@ def train(
     global_batch_size: int | Auto = DEFAULT,
     max_seq_len: int | Auto = DEFAULT,
     system: str | None = DEFAULT,
-    eval_ratio: float | None = DEFAULT,
+    eval_ratio: float | Auto | None = DEFAULT,
     num_workers: int | tuple[int, int] | Literal["auto"] = DEFAULT,
     resume: bool | str | Path | None = DEFAULT,
     callbacks: Callback | Sequence[Callback] = (),

@@ -105,7 +105,9 @@ def build_ranking(trials: Collection[Trial], metric: str, mode: str, space: Spac
     for group in groups:
         leaders.setdefault(str(group.settings.get(OPTIMIZER_KEY)), group)
     rows = list(leaders.values()) if len(leaders) > 1 else groups[:_MAX_ROWS]
-    notes = [*_describe_edges(leaders.values(), groups, space), *_describe_noise(groups, metric)]
+    diverged = {trial.number for trial in trials if trial.has_diverged}
+    tried = [group for group in groups if group.values or diverged.intersection(group.trials)]
+    notes = [*_describe_edges(leaders.values(), tried, space), *_describe_noise(groups, metric)]
     for row in rows:
         if len(leaders) > 1 and "failed" in row.states and not row.values:
             notes.append(f"No trial with {label_settings(row.settings, groups).get(OPTIMIZER_KEY)} has succeeded.")
@@ -168,8 +170,7 @@ def _describe_edges(leaders: Iterable[TrialGroup], groups: Sequence[TrialGroup],
 
 
 def _find_edge(leader: TrialGroup, groups: Sequence[TrialGroup], space: Space) -> str | None:
-    """Returns `low` or `high` if the leader's learning rate is at that end of the rates tried from its range. Failed
-    trials count as tried, because they probably diverged."""
+    """Returns `low` or `high` if the leader's learning rate is at that end of the rates tried from its range."""
     dimensions = space.get(LEARNING_RATE_KEY, ())
     range_keys = {OPTIMIZER_KEY, *find_dependencies(dimensions)}
     if not any(dimension.has_several_values for dimension in dimensions):  # each combination has had its own walk

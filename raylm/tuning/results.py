@@ -15,6 +15,7 @@ from raylm.config.load import dump_yaml
 from raylm.config.sweep import LEARNING_RATE_KEY
 from raylm.config.train import TrainConfig
 from raylm.errors import CheckpointError, ConfigError, RaylmError
+from raylm.optim.registry import is_own_optimizer
 from raylm.runs.attempts import read_attempts
 from raylm.runs.checkpoints.layout import find_checkpoint, find_newest_step, list_checkpoints, remove_checkpoint
 from raylm.runs.progress import watch_export
@@ -25,7 +26,7 @@ from raylm.training.launch.export_task import run_export
 from raylm.training.resolve import make_inputs_absolute
 from raylm.tuning.ranking import Ranking, build_ranking
 from raylm.tuning.report import write_sweep_report
-from raylm.tuning.space import read_positive_number
+from raylm.tuning.space import find_base_rate, read_positive_number
 from raylm.tuning.trial_configs import TrialConfigs
 from raylm.tuning.trials import Trial, TrialReport, describe_states, find_best, rank_trials
 from raylm.utils.display import ReadableResult, shorten_paths
@@ -202,8 +203,11 @@ def _add_best(result: SweepResult, configs: TrialConfigs, trial: Trial, report: 
     )
     rate = read_positive_number(trial.settings, LEARNING_RATE_KEY)
     if rate and config.objective.name != "reward":  # a reward model answers no questions
-        with suppress(ConfigError):  # a user's optimizer has no default
-            result = replace(result, is_above_default=rate > configs.find_default_rate(trial.settings))
+        values = configs.base_settings | trial.settings
+        is_own = is_own_optimizer(config.optimizer.name)  # its only default is the rate that the user gave
+        values[LEARNING_RATE_KEY] = configs.base_settings.get(LEARNING_RATE_KEY) if is_own else "auto"
+        with suppress(ConfigError):  # they gave none
+            result = replace(result, is_above_default=rate > find_base_rate(values))
     needs_model = configs.config.export_best and not result.interrupted
     try:
         checkpoint = find_checkpoint(best_run.checkpoints, report.step)

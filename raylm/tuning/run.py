@@ -28,7 +28,7 @@ from raylm.training.checks.cluster import check_trial_nodes
 from raylm.tuning.resources import count_local_cpus, plan_resources
 from raylm.tuning.results import SweepResult, finish_sweep
 from raylm.tuning.resume import check_functions, check_same_sweep
-from raylm.tuning.trial_configs import Samples, TrialConfigs, read_base
+from raylm.tuning.trial_configs import Samples, TrialConfigs, inherit_metric, read_base
 from raylm.tuning.trials import read_trials
 from raylm.utils.formatting import format_labeled
 
@@ -197,6 +197,7 @@ def resume_same_sweep(config: SweepConfig, *, retry_failed: bool) -> SweepResult
         RaylmError: The folder has no sweep, the sweep is still running, or the settings differ or fail a check.
     """
     folder, original = _open_sweep(config.output)
+    config = inherit_metric(config)
     changes = {"base": read_base(config), "metric": config.metric or original.metric}  # chosen on the first run
     return _resume(folder, original, config.replace(changes), retry_failed=retry_failed)
 

@@ -85,6 +85,12 @@ class SweepTrial(Trainable):
         self._machines = machines
         self._trial: Trial | None = None
         self._running: RunningTrial | None = None
+        self._num_sent = 0
+
+    def train(self) -> dict[str, object]:
+        """Numbers the reports by their place in the trial. Tune would count the ones that a restart repeats."""
+        result: dict[str, object] = super().train()
+        return result | {"training_iteration": self._num_sent}
 
     def step(self) -> dict[str, object]:
         """Returns the next report. If it isn't a replay, the result includes the `trial` for the driver to save."""
@@ -92,29 +98,34 @@ class SweepTrial(Trainable):
         if self._trial is None:
             self.cleanup()
             self._trial = _read_where_it_resumes(run_dir)
+            self._num_sent = 0
         trial = self._trial
         if trial.state == "failed":
             raise TrialFailedError(trial.reason)
         result: dict[str, object] = {"run_dir": str(run_dir)}
-        if self.iteration >= len(trial.reports):
-            result["trial"] = trial
+        if self._num_sent < len(trial.reports):
+            report = trial.reports[self._num_sent]
+            self._num_sent += 1
+            result["done"] = trial.has_ended and report is trial.last
+        else:
             trial.stop_step = read_trial(run_dir).stop_step
-            if self._running or not (run_dir / STOP_FILE).exists():
-                self._train_to_report(trial, run_dir)
-        unsent = trial.reports[self.iteration :]
-        result["done"] = not unsent or (len(unsent) == 1 and trial.has_ended)
-        return result | (unsent[0] if unsent else trial.last).to_result(self._configs.metric)
+            may_train = self._running or not (run_dir / STOP_FILE).exists()
+            result["done"] = not (may_train and self._train_to_report(trial, run_dir))
+            result["trial"] = trial
+            report = trial.last
+            self._num_sent = len(trial.reports)
+        return result | report.to_result(self._configs.metric)
 
-    def _train_to_report(self, trial: Trial, run_dir: Path) -> None:
+    def _train_to_report(self, trial: Trial, run_dir: Path) -> bool:
         try:
             with record_failure(RunDir(run_dir)):
                 self._running = self._running or RunningTrial(
                     trial, self._configs, self._data, self._resources, self._machines
                 )
-                self._running.advance()
+                return self._running.advance()
         except Exception as error:  # once it's raised again, Tune replaces the actor, whose GPU may be in a bad state
             if isinstance(error, ClusterError) and (run_dir / STOP_FILE).exists():
-                return  # it was stopped while waiting for its workers, and can resume
+                return False  # it was stopped while waiting for its workers, and can resume
             if find_non_retryable_error([error]):
                 kind = TrialDivergedError if isinstance(error, DivergenceError) else TrialFailedError
                 raise kind(describe_trial_failure(error)) from error
@@ -196,15 +207,14 @@ class RunningTrial:
         self._has_ended = True
         self._supervisor.end()
 
-    def advance(self) -> None:
-        """Trains until the trial has one more report or the run ends, and updates the trial. Re-raises training errors.
+    def advance(self) -> bool:
+        """Trains until the next report, updates the trial, and returns whether the run goes on. Re-raises its errors.
 
         The last report is held back until the run has ended, so that its checkpoint is complete, and a scheduler can't
         stop a finished trial.
         """
         trial = self._trial
         metric = self._configs.metric
-        num_reports = len(trial.reports)
         started = time.monotonic()
         while report := self._continue():
             if not math.isfinite(report.value):
@@ -212,9 +222,8 @@ class RunningTrial:
             trial.drop_reports_after(report.after_step)
             if report.step > trial.last.step:
                 trial.reports.append(self._convert(report, time.monotonic() - started))
-                started = time.monotonic()
-            if len(trial.reports) > num_reports and not report.is_last:
-                return
+                if not report.is_last:
+                    return True
         result = self._training.result()
         if result.stopped == _SCHEDULER:
             trial.state = "stopped"
@@ -223,6 +232,7 @@ class RunningTrial:
                 raise TrainingError(f"step {result.steps}", f"the trial ended before it reported {metric}.")
             trial.state = "finished"
             trial.reason = result.stopped or ""
+        return False
 
     def stop(self) -> None:
         """Stops training at its report, or else after its current step, and ends the supervisor."""
@@ -266,8 +276,10 @@ class RunningTrial:
         is_best = best is not None and best.step == step
         if sweep.keep == "all":
             return is_best or is_last
+        if not is_best:
+            return False
         rivals = [other for other in read_trials(self._configs.sweep_dir).values() if other.has_result]
-        return is_best and rank_trials([trial, *rivals], metric, sweep.mode)[0] is trial
+        return rank_trials([trial, *rivals], metric, sweep.mode)[0] is trial
 
     def _convert(self, report: ScoreReport, seconds: float) -> TrialReport:
         return TrialReport(

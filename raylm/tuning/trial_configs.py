@@ -22,6 +22,7 @@ from raylm.config.placement import WORKER_PLACEMENT_KEYS
 from raylm.config.search_space import flatten_overrides
 from raylm.config.sweep import LEARNING_RATE_KEY, SweepConfig
 from raylm.config.train import TrainConfig
+from raylm.config.trainer import CheckpointConfig
 from raylm.errors import ConfigError, RaylmError, suggest_name
 from raylm.optim.checks import check_optimizer_use
 from raylm.optim.registry import OPTIMIZERS, is_own_optimizer
@@ -80,6 +81,17 @@ def read_base(config: SweepConfig) -> dict[str, Any]:
     return base
 
 
+def inherit_metric(config: SweepConfig) -> SweepConfig:
+    """Returns the sweep with the trials' `checkpoint.metric` and its mode, unless it has its own metric."""
+    shared = flatten_overrides(read_base(config)) | config.set
+    metric = shared.get("checkpoint.metric", "eval/loss")
+    if config.metric or metric == "eval/loss":
+        return config
+    checkpoint = load_config(CheckpointConfig, {"metric": metric, "mode": shared.get("checkpoint.mode")})
+    mode = "max" if checkpoint.is_maximized else "min"
+    return config.replace({"metric": metric, "mode": config.mode if "mode" in config.model_fields_set else mode})
+
+
 class TrialConfigs:
     """Builds and checks the training configurations of a sweep."""
 
@@ -106,6 +118,7 @@ class TrialConfigs:
             for attempt in read_attempts(self.trial_dir(number)):
                 self._commits |= attempt.commits
         self._check_keys()
+        self.config = inherit_metric(self.config)
         self._set = self.config.set
         if self._lacks_validation_set():
             self._set = self._set | {"data.eval_ratio": "auto"}
@@ -129,7 +142,9 @@ class TrialConfigs:
                 check_key(TrainConfig, key, where)
                 if key in MANAGED_SETTINGS and where in ("set", "space"):
                     raise ConfigError(
-                        f"{where}.{key}", "is set by the sweep.", "Remove it, or pass a training config as base=FILE."
+                        f"{where}.{key}",
+                        "is set by the sweep.",
+                        "Remove it, or move it to the base, where it's ignored.",
                     )
                 if key == "checkpoint.keep_last" and where in ("set", "space") and str(config.set.get(key)) != "1":
                     raise ConfigError(f"{where}.{key}", "is always 1 in a sweep.", "Remove it.")
@@ -269,10 +284,14 @@ class TrialConfigs:
         if self.config.search_name == "walk":
             for point in points:
                 start = read_positive_number(point, LEARNING_RATE_KEY)
-                point[LEARNING_RATE_KEY] = start or self.find_default_rate(point)
+                point[LEARNING_RATE_KEY] = start or self._find_start_rate(point)
+            given = read_positive_number(self.base_settings, LEARNING_RATE_KEY)
+            if given and LEARNING_RATE_KEY in self._set and all(point[LEARNING_RATE_KEY] != given for point in points):
+                remedy = "Remove it, or give each its own in the space, with `when` (docs/sweeps.md)."
+                raise ConfigError(LEARNING_RATE_KEY, "could be meant for any of the optimizers.", remedy)
         return points
 
-    def find_default_rate(self, settings: Settings) -> float:
+    def _find_start_rate(self, settings: Settings) -> float:
         """Returns the learning rate that a trial would have if the sweep didn't search it.
 
         A rate suits only one optimizer. So if several are compared, the base's rate is for the user's own optimizers,

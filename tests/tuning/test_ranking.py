@@ -20,7 +20,14 @@ SAMPLED = DimensionConfig(suggested=True)
 def make_trials(results: Sequence[tuple[Settings, float | None]], mode: str = "min") -> list[Trial]:
     """A loss of None means that the trial failed after a good report."""
     return [
-        Trial(number, settings, "failed" if loss is None else "finished", reports=make_reports([loss or 0], mode))
+        Trial(
+            number,
+            settings,
+            "failed" if loss is None else "finished",
+            "",
+            make_reports([loss or 0], mode),
+            has_diverged=loss is None,
+        )
         for number, (settings, loss) in enumerate(results)
     ]
 

@@ -161,11 +161,11 @@ def test_a_score_whose_checkpoint_was_never_completed_cannot_win(tmp_path: Path)
     assert result.trials_dataframe["value"].tolist() == [0.5, 0.6]
 
 
-@pytest.mark.parametrize(("rate", "is_above"), [(3e-3, True), (1e-3, False)])
+@pytest.mark.parametrize(("rate", "is_above"), [(3e-5, True), (1e-5, False)])
 def test_a_winner_above_the_default_rate_comes_with_a_check_for_forgetting(
     rate: float, is_above: bool, tmp_path: Path
 ) -> None:
-    configs = make_trial_configs(tmp_path, export_best=False, **{"base.learning_rate": 1e-3})
+    configs = make_trial_configs(tmp_path, export_best=False, **{"base.learning_rate": 3e-5})
     result = finish_sweep(configs, [Trial(0, {RATE: rate}, "finished", reports=make_reports([1]))], interrupted=False)
     commands = re.findall("raylm (evaluate .*)", str(dataclasses.replace(result, export_dir="model")))
     assert len(commands) == is_above

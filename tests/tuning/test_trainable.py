@@ -285,6 +285,26 @@ def test_a_trial_that_was_killed_before_its_save_measures_that_score_again(actor
     assert (first["step"], last["done"]) == (2, True)
 
 
+def test_a_failed_save_at_a_pause_only_costs_the_steps_since_the_last_one(
+    actor: SweepTrial, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    write_trial(tmp_path / "sweep", Trial(0, {}))
+    write_trial(tmp_path / "sweep", actor.train()["trial"])
+    with monkeypatch.context() as patch:
+        patch.setattr(CheckpointWriter, "_complete", mock.Mock(side_effect=OSError("No space left on device")))
+        actor.save_checkpoint("unused")
+    results = [actor.train() for _ in range(2)]
+    assert [(one["step"], one["training_iteration"], one["done"]) for one in results] == [(2, 1, False), (4, 2, True)]
+    assert results[-1]["trial"].state == "finished"
+
+
+def test_a_report_that_new_workers_repeat_replaces_the_old_ones_before_it_is_saved(start: Start) -> None:
+    """The stored reports stand for workers that Ray Train has restarted from step 0."""
+    trial = Trial(0, {}, reports=[TrialReport(2, 0.002), TrialReport(3, 0.001)])
+    assert start(trial, {}).advance()
+    assert [(report.step, report.value > 1) for report in trial.reports] == [(2, True)]
+
+
 @pytest.mark.parametrize(("rival_loss", "saved"), [(0, []), (99, [2])])
 def test_a_trial_that_the_scheduler_stops_ends_after_its_save(
     rival_loss: float, saved: list[int], actor: SweepTrial, tmp_path: Path

@@ -113,6 +113,16 @@ def test_rows_are_held_out_if_the_metric_needs_them(
     assert make_trial_configs(settings, overrides).build(0, {}).data.eval_ratio == ratio
 
 
+def test_a_training_config_works_as_a_sweep(settings: dict[str, Any], tmp_path: Path) -> None:
+    run = {"run": {"output": str(tmp_path / "mine")}, "export": {"enabled": False}, "objective": "dpo"}
+    (tmp_path / "run.yaml").write_text(yaml.safe_dump({"model": "m", "data": "d.json", **run}))
+    config = load_config(SweepConfig, tmp_path / "run.yaml", ["checkpoint.metric=eval/accuracy"])
+    assert (config.output, config.export_best) == (str(tmp_path / "mine"), False)
+    assert load_config(SweepConfig, tmp_path / "run.yaml", ["output=/other"]).output == "/other"
+    checkpoint = TrialConfigs(config, tmp_path).build(0, {}).checkpoint
+    assert (checkpoint.metric, checkpoint.mode) == ("eval/accuracy", "max")
+
+
 def test_keep_last_can_only_be_one(settings: dict[str, Any]) -> None:
     config = load_config(SweepConfig, settings, ["set.checkpoint.keep_last=1"])
     assert TrialConfigs(config, Path(config.output)).build(0, {}).checkpoint.keep_last == 1

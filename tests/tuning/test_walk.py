@@ -134,6 +134,8 @@ def test_a_failure_only_ends_its_own_combination_until_it_is_retried(tmp_path: P
     trials = walk(tmp_path, lambda one: None if one[NAME] == "sgd" else by_optimizer(one), **settings)
     assert [trial.settings[NAME] for trial in trials].count("sgd") == 3
     assert len(trials) == 9
+    cut_short = walk(tmp_path / "short", lambda one: None if one[RATE] > 5e-5 else -one[RATE])
+    assert len(build_ranking(cut_short, "eval/loss", "min", {}).notes) == 2, "a failed rate isn't known to be worse"
     whole = list_points(walk(tmp_path / "whole", by_optimizer, **settings))
     assert list_points(walk(tmp_path, by_optimizer, retry_failed=True, **settings)) == whole
     shutil.rmtree(tmp_path / "trials/0003")
@@ -153,7 +155,7 @@ def test_a_walk_that_ends_at_its_limit_is_flagged_even_if_another_went_further(t
         return -settings[RATE] if settings["optimizer.weight_decay"] else 1 + distance(settings, 1e-2)
 
     starts = [{"choice": [1e-2], "when": {"optimizer.weight_decay": 0}}]
-    settings = {"space": {"weight_decay": [0, 0.1], RATE: starts}, "search": "walk"}
+    settings = {"space": {"weight_decay": [0, 0.1], RATE: starts}}
     space = make_configs(tmp_path, **settings).config.space
     assert len(build_ranking(walk(tmp_path, objective, **settings), "eval/loss", "min", space).notes) == 2
 
@@ -175,9 +177,10 @@ def test_a_given_rate_is_the_start_for_the_optimizer_that_it_was_meant_for(
     assert [point[RATE] for point in points] == starts
 
 
-def test_a_users_optimizer_needs_a_rate(tmp_path: Path) -> None:
+@pytest.mark.parametrize(("optimizers", "rate"), [(["adamw", "my.py:Opt"], "auto"), (["lion", "sgd"], 0.5)])
+def test_a_missing_or_unused_rate_is_refused(optimizers: list[str], rate: object, tmp_path: Path) -> None:
     with pytest.raises(ConfigError) as caught:
-        make_configs(tmp_path, optimizer=["adamw", "my.py:Opt"]).check()
+        make_configs(tmp_path, optimizer=optimizers, learning_rate=rate).check()
     assert RATE in caught.value.where
 
 

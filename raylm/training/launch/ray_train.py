@@ -214,6 +214,7 @@ class _WorkerWait:
         self._channel = channel
         self._wait: ResourceWait | None = None
         self._is_reported = False
+        self._is_first_call = True
 
     def update(self, is_waiting: bool) -> None:
         """Raises ClusterError if the run has waited for too long, or was asked to stop while it waits."""
@@ -228,8 +229,10 @@ class _WorkerWait:
         if self._wait.is_long and request is Request.STOP:
             problem = f"the run was asked to stop while {describe_wait(self._workers)}."
             raise ClusterError(self._workers.where, problem, "Continue with resume=auto.")
-        # The controller is about to block for a minute, so don't wait for its next call to say what's missing.
-        if not self._is_reported and (self._wait.is_long or not has_room(self._workers)):
+        # The controller is about to block for a minute. After a restart, the run may still hold its own resources.
+        is_full = self._is_first_call and not has_room(self._workers)
+        self._is_first_call = False
+        if not self._is_reported and (self._wait.is_long or is_full):
             self._is_reported = True
             self._channel.send(PhaseStart(Phase.WAITING_FOR_WORKERS, describe_wait(self._workers)))
 
