@@ -40,7 +40,7 @@ from raylm.tuning.resources import (
 from raylm.tuning.results import SweepResult, finish_sweep
 from raylm.tuning.resume import check_functions, check_same_sweep
 from raylm.tuning.sweep_dir import MARKER, SWEEP_FILE, SweepDir
-from raylm.tuning.trial_configs import Samples, TrialConfigs, read_base
+from raylm.tuning.trial_configs import Samples, TrialConfigs, inherit_metric, read_base
 from raylm.tuning.trials import read_trials
 from raylm.utils.formatting import format_labeled
 
@@ -201,6 +201,7 @@ def resume_same_sweep(config: SweepConfig, *, retry_failed: bool) -> SweepResult
     Raises:
         RaylmError: The folder has no sweep, the sweep is still running, or the settings differ or fail a check.
     """
+    config = inherit_metric(config)
     with _open_sweep(config.output) as (sweep_dir, original):
         changes = {"base": read_base(config), "metric": config.metric or original.metric}  # chosen on the first run
         return _resume(sweep_dir, original, config.replace(changes), retry_failed=retry_failed)
