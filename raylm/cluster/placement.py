@@ -208,6 +208,12 @@ def sum_resource(nodes: Iterable[Node], name: str) -> float:
     return sum(node.resources.get(name, 0) for node in nodes)
 
 
+def implies_gpus(placement: Placement, nodes: Sequence[Node]) -> bool:
+    """Returns whether a placement names an accelerator, or matches a node that has a GPU."""
+    selects_accelerator = not placement.label_selector.get(ACCELERATOR_LABEL, "!").startswith("!")
+    return bool(placement.accelerator_type or selects_accelerator or sum_resource(placement.select(nodes), "GPU"))
+
+
 def should_use_gpus(
     placement: Placement, nodes: Sequence[Node], *, noun: str, setting: str, values: tuple[str, str] = ("true", "false")
 ) -> bool:
@@ -223,10 +229,9 @@ def should_use_gpus(
         ClusterError: There's no GPU yet, but an autoscaler might add one (a request for CPUs could then rent a GPU node
             and leave its GPUs idle). Also raised if this machine has a GPU that the installed PyTorch can't use.
     """
-    selected = placement.select(nodes)
-    selects_accelerator = not placement.label_selector.get(ACCELERATOR_LABEL, "!").startswith("!")
-    if placement.accelerator_type or selects_accelerator or sum_resource(selected, "GPU"):
+    if implies_gpus(placement, nodes):
         return True
+    selected = placement.select(nodes)
     owner = placement.describe_owner()
     for_gpus, for_cpus = (f"{setting}={value}" for value in values)
     if selected and sum_resource(nodes, "GPU"):

@@ -4,10 +4,18 @@ Ray itself waits silently and forever. Each of its libraries has its own way to 
 from one that's slow to start, so the caller says what's missing.
 """
 
+import logging
 import time
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import replace
 
-from raylm.cluster.placement import Demand, find_shortage, list_free_nodes, list_nodes
+from raylm.cluster.connection import is_connected
+from raylm.cluster.placement import Demand, Node, can_grow, find_shortage, list_free_nodes, list_nodes
 from raylm.errors import ClusterError
+from raylm.utils.activity import report_activity
+
+logger = logging.getLogger(__name__)
 
 _SHORT_WAIT_S = 10.0
 """How long a command waits for resources before it says so."""
@@ -42,7 +50,7 @@ class ResourceWait:
     def make_error(self, missing: Demand) -> ClusterError:
         """Returns the error for an overdue wait, with the demand's setting and advice."""
         problem = f"the cluster didn't provide {missing.describe()} within {self._timeout_s:g} s."
-        remedy = f"See what holds its resources with `ray status`, or raise start_timeout_s. {missing.remedy}"
+        remedy = f"See what holds its resources with `ray status`, or raise start_timeout_s. {missing.remedy}".strip()
         return ClusterError(missing.where, problem, remedy)
 
 
@@ -54,3 +62,48 @@ def describe_wait(missing: Demand) -> str:
 def has_room(demand: Demand) -> bool:
     """Returns whether the connected cluster's free resources could run these processes now."""
     return find_shortage([demand], list_free_nodes(list_nodes())) is None
+
+
+@contextmanager
+def hold_gpu_node(demand: Demand, timeout_s: float) -> Iterator[bool]:
+    """Keeps a GPU node running while the block plans from it. If there's none, asks the autoscaler for one first.
+
+    Yields False, and does nothing, if the demand has no GPU or the cluster can't grow.
+
+    Raises:
+        ClusterError: No node arrives in time.
+    """
+    if not (demand.resources.get("GPU") and is_connected() and can_grow(list_nodes())):
+        yield False
+        return
+    node = _find_gpu_node(demand) or _request_gpu_node(replace(demand, count=1), ResourceWait(timeout_s))
+    # One byte keeps the autoscaler from removing the node as idle, and leaves its GPUs and CPUs free for the plan.
+    with _reserve({"memory": 1}, {"ray.io/node-id": node.id}):
+        yield True
+
+
+def _find_gpu_node(demand: Demand) -> Node | None:
+    return next((node for node in demand.placement.select(list_nodes()) if node.resources.get("GPU")), None)
+
+
+def _request_gpu_node(demand: Demand, wait: ResourceWait) -> Node:
+    logger.info("No matching GPU node is running, so raylm asks Ray for %s and plans from its node.", demand.describe())
+    with _reserve({**demand.resources, **demand.placement.bundle}, demand.placement.label_selector):
+        report_activity(describe_wait(demand))
+        while not (node := _find_gpu_node(demand)):  # another job may get its GPUs first, so don't wait for them
+            if wait.is_overdue:
+                raise wait.make_error(demand)
+            time.sleep(1)
+    report_activity("")
+    return node
+
+
+@contextmanager
+def _reserve(bundle: dict[str, float], labels: Mapping[str, str]) -> Iterator[None]:
+    from ray.util import placement_group, remove_placement_group
+
+    group = placement_group([bundle], bundle_label_selector=[dict(labels)])
+    try:
+        yield
+    finally:
+        remove_placement_group(group)

@@ -76,7 +76,7 @@ def deploy_app(config: ServeConfig) -> Deployment:
         hold_application_lock(app_name),
     ):
         running = read_running_plans(app_name)
-        plan = _plan_next_version(config, running)
+        plan = _plan_next_version(config, running, waits=True)
         previous = running[0] if running else None
         _replace_application(plan, previous, begin_phase)
         claim_application(app_name)
@@ -91,17 +91,21 @@ def plan_deployment(config: ServeConfig) -> ServePlan:
             running version or another application.
     """
     with _connect_to_cluster(config.cluster_address):
-        return _plan_next_version(config, read_running_plans(config.app_name))
+        return _plan_next_version(config, read_running_plans(config.app_name), waits=False)
 
 
-def _plan_next_version(config: ServeConfig, running: Sequence[ServePlan]) -> ServePlan:
-    """Plans a deployment, and checks it against the running version and the other applications.
+def _plan_next_version(config: ServeConfig, running: Sequence[ServePlan], *, waits: bool) -> ServePlan:
+    models = running[0].models if running else ()
+    return plan_server(config, running=models, check=lambda plan: _check_next_version(plan, running), waits=waits)
+
+
+def _check_next_version(plan: ServePlan, running: Sequence[ServePlan]) -> None:
+    """Checks a plan against the running version and the other applications.
 
     Raises:
         ServingError: The plan can't replace the running version, would drop something unintentionally (upgrade.py), or
             conflicts with another application (other_applications.py).
     """
-    plan = plan_server(config, running=running[0].models if running else ())
     for previous in running:
         _check_same_route_prefix(plan, previous)
         check_upgrade(previous, plan)
@@ -111,7 +115,6 @@ def _plan_next_version(config: ServeConfig, running: Sequence[ServePlan]) -> Ser
         logger.warning(
             "This Ray version stops old replicas before it starts new ones. To avoid downtime, use Ray 2.60 or later."
         )
-    return plan
 
 
 def list_deployments(cluster_address: str | None = None, app_name: str | None = None) -> list[Deployment]:

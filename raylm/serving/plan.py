@@ -10,7 +10,7 @@ import logging
 import math
 import re
 import shlex
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from typing import Any
 
@@ -19,9 +19,10 @@ from pydantic import Field
 from raylm.cluster.connection import connect_to_ray, would_start_ray
 from raylm.cluster.hardware import find_hardware
 from raylm.cluster.nodes import find_nodes
-from raylm.cluster.placement import Node, should_use_gpus
+from raylm.cluster.placement import Demand, Node, should_use_gpus
+from raylm.cluster.waiting import hold_gpu_node
 from raylm.config.base import BaseConfig
-from raylm.config.engine import check_engine_keys, count_engine_gpus, make_engine_paths_absolute
+from raylm.config.engine import check_engine_keys, count_engine_gpus, make_engine_paths_absolute, spans_nodes
 from raylm.config.load import load_config
 from raylm.config.serving import ModelArgs, ServeArgs, ServeConfig
 from raylm.engines.precision import warn_if_change_is_lost
@@ -83,13 +84,13 @@ class PlannedModel(BaseConfig):
     """Name of its Serve deployment."""
     num_gpus: float
     """Number of GPUs per replica."""
-    split: Split | None
+    split: Split | None = None
     """The tensor parallelism, if raylm chose it."""
     adapters: dict[str, str]
     """Name -> `identify_export` of the adapters that can be served when the server starts."""
     uses_all_cores: bool
     """Whether this is the application's only replica and has no GPU, so its engine can use all of its node's cores."""
-    version: str
+    version: str = ""
     """A hash of the replica's settings and files. Serve replaces replicas whose version differs."""
 
     @property
@@ -140,6 +141,8 @@ def plan_server(
     *,
     may_grow: bool = False,
     running: Sequence[PlannedModel] = (),
+    check: Callable[[ServePlan], None] = lambda plan: None,
+    waits: bool = False,
 ) -> ServePlan:
     """Resolves and checks a configuration.
 
@@ -149,6 +152,8 @@ def plan_server(
         nodes: Defaults to the cluster's nodes, or this machine if there's no cluster.
         may_grow: Whether the cluster may get more nodes, so that the replicas do not have to fit yet.
         running: The models of the version that this one replaces.
+        check: The caller's own checks. They come before any wait, so their plan has no splits or versions yet.
+        waits: Whether to ask an autoscaler for a GPU node to plan from, if none is running.
 
     Raises:
         ConfigError: A setting is invalid.
@@ -168,13 +173,19 @@ def plan_server(
     models = []
     for index, entry in enumerate(entries):
         with _name_entry_in_errors(config, index, entry):
-            model = _plan_model(
-                entry, replica_admission, nodes, config.cluster_address, running, is_alone=len(entries) == 1
-            )
+            model = _plan_model(entry, replica_admission, nodes, config.cluster_address, is_alone=len(entries) == 1)
         models.append(model)
+    plan = ServePlan(config=config, models=tuple(models), admission=admission, has_gateway=has_gateway)
+    check(plan)
+    for index, model in enumerate(plan.models):
+        with _name_entry_in_errors(config, index, model.requested):
+            sized = _split_replica(model, config, running, waits=waits)
+            version = compute_replica_version(sized.args, replica_admission, uses_all_cores=sized.uses_all_cores)
+        models[index] = sized.replace({"version": version})
     if not may_grow:
+        nodes = find_nodes(config.cluster_address) if waits else nodes
         check_cluster([(model.args, model.num_gpus) for model in models], nodes)
-    return ServePlan(config=config, models=tuple(models), admission=admission, has_gateway=has_gateway)
+    return plan.replace({"models": tuple(models)})
 
 
 def warn_if_open(admission: AdmissionSettings, host: str) -> None:
@@ -258,13 +269,7 @@ def _pin_commits(args: ModelArgs) -> ModelArgs:
 
 
 def _plan_model(
-    entry: ModelArgs,
-    admission: AdmissionSettings | None,
-    nodes: Sequence[Node],
-    address: str | None,
-    running: Sequence[PlannedModel],
-    *,
-    is_alone: bool,
+    entry: ModelArgs, admission: AdmissionSettings | None, nodes: Sequence[Node], address: str | None, *, is_alone: bool
 ) -> PlannedModel:
     """Checks and plans one model. Its replicas enforce `admission`, which is None if they're behind a gateway."""
     check_engine_keys(entry.engine, RESERVED)
@@ -300,29 +305,32 @@ def _plan_model(
     if entry.speculation:
         max_model_len = entry.max_model_len or get_max_positions(rope_overrides)
         make_speculative_config(entry.speculation, files, use_gpu=num_gpus > 0, max_model_len=max_model_len)
-    split = None
-    if num_gpus and not has_own_layout(entry.engine):
-        split = _plan_replica_split(args, folder, address, running)
-        args = args.replace({"engine": args.engine | split.arguments})
-        if entry.num_gpus == "auto":
-            num_gpus = float(split.size)
     adapters = resolve_adapters(args)
     args = args.replace(adapters.settings)
-    uses_all_cores = is_alone and args.max_replicas == 1 and not num_gpus
     return PlannedModel(
         args=args,
         requested=entry,
         deployment=DIRECT_DEPLOYMENT if admission else make_deployment_name(args),
         num_gpus=num_gpus,
-        split=split,
         adapters=adapters.accepted,
-        uses_all_cores=uses_all_cores,
-        version=compute_replica_version(args, admission, uses_all_cores=uses_all_cores),
+        uses_all_cores=is_alone and args.max_replicas == 1 and not num_gpus,
     )
 
 
-def _plan_replica_split(args: ModelArgs, folder: str, address: str | None, running: Sequence[PlannedModel]) -> Split:
-    with nullcontext() if would_start_ray(address) else connect_to_ray(address):
+def _split_replica(
+    model: PlannedModel, config: ServeConfig, running: Sequence[PlannedModel], *, waits: bool
+) -> PlannedModel:
+    """Returns the model with the tensor parallelism that suits its GPUs, unless the user has chosen its layout."""
+    args = model.args
+    if not model.num_gpus or has_own_layout(args.engine):
+        return model
+    resources = {"CPU": args.num_cpus, "GPU": 1 if spans_nodes(args.engine) else model.num_gpus}
+    replica = Demand("replica", 1, resources, args.placement, "num_gpus", "")
+    needs_node = waits and all(old.requested != model.requested for old in running)  # else it keeps its split
+    with (
+        nullcontext() if would_start_ray(config.cluster_address) else connect_to_ray(config.cluster_address),
+        hold_gpu_node(replica, config.start_timeout_s) if needs_node else nullcontext(),
+    ):
         hardware = find_hardware(args.placement, use_gpu=True)
     arguments = {**args.engine, "dtype": args.dtype, "max_model_len": args.max_model_len}
     if args.speculation and args.speculation.model:
@@ -333,7 +341,7 @@ def _plan_replica_split(args: ModelArgs, folder: str, address: str | None, runni
         if args.name in old.names and old.args.placement == args.placement and old.args.num_gpus == args.num_gpus
     )
     split = plan_split(
-        folder,
+        resolve_model_folder(args.model),
         arguments,
         hardware,
         num_replicas=max(args.min_replicas, 1),
@@ -341,7 +349,8 @@ def _plan_replica_split(args: ModelArgs, folder: str, address: str | None, runni
         running=next(predecessors, None),
     )
     check_weights_fit(args, split, hardware)
-    return split
+    num_gpus = float(split.size) if args.num_gpus == "auto" else model.num_gpus
+    return model.replace({"args.engine": args.engine | split.arguments, "num_gpus": num_gpus, "split": split})
 
 
 def _build_local_argv(model: PlannedModel) -> list[str]:

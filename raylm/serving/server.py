@@ -94,9 +94,7 @@ def plan_endpoint(config: ServeConfig) -> ServePlan:
     if would_start_ray(address):
         return plan_server(config)
     with connect_to_ray(address, num_cpus=0):
-        plan = plan_server(config)
-        _check_application_is_new(plan)
-        return plan
+        return plan_server(config, check=_check_application_is_new)
 
 
 @contextmanager
@@ -132,9 +130,8 @@ def run_server(config: ServeConfig) -> Iterator[Endpoint]:
     ):
         begin_phase("starting Ray Serve")
         hide_serve_log()
-        plan = early_plan or plan_server(config)
         with startup, hold_application_lock(config.app_name):
-            _check_application_is_new(plan)
+            plan = early_plan or plan_server(config, check=_check_application_is_new, waits=True)
             with hold_serve_lock():
                 is_autoscaled = any(model.is_autoscaled for model in (config, *config.models))
                 proxy = cleanup.enter_context(run_proxy(config, is_autoscaled=is_autoscaled))

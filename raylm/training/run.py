@@ -2,20 +2,23 @@
 
 import logging
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import replace
 
 from raylm.cluster.launchers import check_launcher
+from raylm.cluster.waiting import hold_gpu_node
 from raylm.config.train import TrainConfig
 from raylm.data.snapshots.objects import LoadedConfig
 from raylm.runs.control import stop_on_signals
-from raylm.runs.events import Phase, PhaseStart, append_event
+from raylm.runs.events import Activity, Phase, PhaseStart, append_event
 from raylm.runs.naming import claim_output
 from raylm.runs.progress import watch_run
 from raylm.runs.storage import keep_history_stored
 from raylm.runs.trackers.uploader import send_metrics
 from raylm.storage.urls import hide_secrets
 from raylm.trainer.channel import open_channel
-from raylm.trainer.job import WorkerJob, WorkerResult
+from raylm.trainer.job import Resources, WorkerJob, WorkerResult
 from raylm.trainer.supervisor import Supervisor
 from raylm.training.attempt import OpenRun, begin_attempt, is_finished, link_parents, open_run
 from raylm.training.checks.cluster import check_cluster
@@ -25,7 +28,7 @@ from raylm.training.data.steps import note_small_dataset
 from raylm.training.launch import ray_train
 from raylm.training.launch.export_task import export_trained_model
 from raylm.training.launch.in_process import fits_in_process, train_in_process
-from raylm.training.launch.nodes import find_resources
+from raylm.training.launch.nodes import find_resources, make_worker_demand
 from raylm.training.launch.startup import start_ray_and_import
 from raylm.training.planning.hardware import Machines, find_machines
 from raylm.training.preflight import check_destination, check_run
@@ -34,6 +37,7 @@ from raylm.training.result import TrainResult, report_finished_run, report_run
 from raylm.training.resume.point import name_output_in_advice
 from raylm.training.snapshots import snapshot_into_run
 from raylm.training.supervisor import RunSupervisor, open_supervisor
+from raylm.utils.activity import listen_to_activity
 
 logger = logging.getLogger(__name__)
 
@@ -66,8 +70,9 @@ def run_training(loaded: LoadedConfig[TrainConfig], *, owns_process: bool = Fals
             if is_finished(run, data, loaded.objects):
                 return report_finished_run(run.dir)
 
-            machines = find_machines(run.config, resources)
-            layout = plan_layout(run.config, data, machines, run.dir, resumes=bool(run.resume_point.step))
+            with _hold_checked_node(run, resources) as resources:
+                machines = find_machines(run.config, resources)
+                layout = plan_layout(run.config, data, machines, run.dir, resumes=bool(run.resume_point.step))
             job = begin_attempt(run, data, layout, resources)  # the first change to an earlier run
             job = link_parents(run.resolved, job)
             if not job.start_from:
@@ -113,6 +118,21 @@ def launch(
         trainer = TorchTrainer(ray_train.train_func, **ray_train.configure_trainer(job, worker_data, channel))
         with ray_train.guard(trainer, job):
             return ray_train.collect_result(job, trainer.fit())
+
+
+@contextmanager
+def _hold_checked_node(run: OpenRun, resources: Resources) -> Iterator[Resources]:
+    """Holds a GPU node to plan from, and yields the resources that suit the cluster now. This comes after the data, so
+    bad rows and finished runs never rent a GPU."""
+    cluster = run.config.cluster
+    with (
+        listen_to_activity(lambda text: append_event(run.dir.start, Activity(text))),
+        hold_gpu_node(make_worker_demand(cluster, resources), cluster.start_timeout_s) as autoscales,
+    ):
+        if autoscales:  # its nodes may have changed since the first checks
+            resources = find_resources(run.config)
+            check_cluster(run.config, run.dir, resources)
+        yield resources
 
 
 def _check_and_resolve(loaded: LoadedConfig[TrainConfig]) -> ResolvedRun:

@@ -3,6 +3,7 @@
 import logging
 from bisect import bisect_left
 from collections.abc import Sequence
+from contextlib import AbstractContextManager
 from dataclasses import replace
 from functools import partial
 from typing import Literal
@@ -13,10 +14,13 @@ from raylm.cluster.placement import (
     Placement,
     can_grow,
     find_shortage,
+    implies_gpus,
+    list_nodes,
     raise_or_wait,
     should_use_gpus,
     sum_resource,
 )
+from raylm.cluster.waiting import hold_gpu_node
 from raylm.config.engine import count_engine_gpus
 from raylm.config.sweep import ResourcesConfig
 from raylm.config.train import TrainConfig
@@ -56,6 +60,15 @@ def count_local_cpus(configs: Sequence[TrainConfig], concurrency: int | Literal[
         )
     trials = max(1, cores // (workers * cpus)) if concurrency == "auto" else concurrency
     return max(cores, trials * workers * cpus + DATA_CPUS)
+
+
+def hold_trial_node(configs: Sequence[TrainConfig]) -> AbstractContextManager[bool]:
+    """Holds a node to plan from, if the trials use GPUs (see `hold_gpu_node`)."""
+    cluster = configs[0].cluster
+    use_gpu = implies_gpus(cluster.placement, list_nodes()) if cluster.use_gpu == "auto" else cluster.use_gpu
+    _, cpus = _find_largest_trial(configs)
+    worker = Demand("worker", 1, {"CPU": cpus, "GPU": int(use_gpu)}, cluster.placement, "resources", "")
+    return hold_gpu_node(worker, cluster.start_timeout_s)
 
 
 def plan_resources(

@@ -25,7 +25,7 @@ from raylm.storage.files import write_atomically
 from raylm.storage.locks import is_locked, lock_file, work_folder
 from raylm.storage.urls import hide_secrets, to_local_path
 from raylm.training.checks.cluster import check_trial_nodes
-from raylm.tuning.resources import count_local_cpus, plan_resources
+from raylm.tuning.resources import count_local_cpus, hold_trial_node, plan_resources
 from raylm.tuning.results import SweepResult, finish_sweep
 from raylm.tuning.resume import check_functions, check_same_sweep
 from raylm.tuning.trial_configs import Samples, TrialConfigs, read_base
@@ -298,7 +298,7 @@ def _run(
     cluster = runs[0].cluster
     num_cpus = count_local_cpus(runs, config.max_concurrent_trials) if would_start_ray(cluster.address) else 1
     with connect_to_ray(cluster.address, num_cpus=num_cpus), work_folder(configs.sweep_dir / "data") as scratch:
-        with _name_file_in_errors(source):
+        with _name_file_in_errors(source), hold_trial_node(runs):
             resources, concurrency = plan_resources(runs, config.resources, config.max_concurrent_trials, list_nodes())
             check_trial_nodes(runs, resources, scratch)
             machines = find_trial_machines(runs[0], resources)

@@ -5,7 +5,7 @@ import os
 import secrets
 import subprocess
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -49,9 +49,17 @@ class HeadNode:
 
 
 @contextmanager
-def head_node(*, num_cpus: int, num_gpus: int = 0, variables: Mapping[str, str] = os.environ) -> Iterator[HeadNode]:
+def head_node(
+    *,
+    num_cpus: int,
+    num_gpus: int = 0,
+    variables: Mapping[str, str] = os.environ,
+    port: int = 0,
+    options: Sequence[str] = (),
+    extra_variables: Mapping[str, str] | None = None,
+) -> Iterator[HeadNode]:
     """Runs a head node that requires a token. It has its own folder and ports, so other clusters can run next to it."""
-    port = free_port()
+    port = port or free_port()
     dashboard_port = free_port()
     with long_temp_dir() as folder:
         short_path = str(create_short_link(str(folder)))  # `ray start` doesn't shorten its sockets' paths itself
@@ -63,10 +71,11 @@ def head_node(*, num_cpus: int, num_gpus: int = 0, variables: Mapping[str, str] 
             "RAY_AUTH_MODE": "token",
             "RAY_AUTH_TOKEN": secrets.token_hex(32),
             "RAY_worker_niceness": "0",  # by default, the other test process would slow workers down
+            **(extra_variables or {}),
         }
         if num_gpus and not environment.get("CUDA_VISIBLE_DEVICES"):  # Ray refuses to declare hidden GPUs
             environment.pop("CUDA_VISIBLE_DEVICES", None)
-        options = ["--head", f"--port={port}", f"--dashboard-port={dashboard_port}"]
+        options = [*options, "--head", f"--port={port}", f"--dashboard-port={dashboard_port}"]
         options += [f"--ray-client-server-port={free_port()}", f"--num-cpus={num_cpus}", f"--num-gpus={num_gpus}"]
         head = HeadNode(f"127.0.0.1:{port}", f"http://127.0.0.1:{dashboard_port}", environment)
         with _run_node(options, environment, log=folder / "start.log"):

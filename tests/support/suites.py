@@ -27,7 +27,7 @@ T = TypeVar("T")
 
 SHARED = ("ray_cluster", "shared_server", "vllm")
 """Fixtures whose processes several files share. A file that uses more than one is in the group of the first."""
-STARTS = (*SHARED, "job_cluster", "hosts", "pool")
+STARTS = (*SHARED, "job_cluster", "autoscaler", "hosts", "pool")
 """Fixtures that start processes with Ray, vLLM or PyTorch."""
 SUITES = {
     "gpu": "needs a CUDA device",

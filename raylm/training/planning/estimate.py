@@ -31,6 +31,7 @@ from raylm.training.planning.advice import advise_settings, list_overrides
 from raylm.training.planning.duration import Duration, count_extra_flops, estimate_duration
 from raylm.training.planning.hardware import PROCESS_BYTES, Machines, find_planned_machines
 from raylm.training.planning.memory import Memory, format_strategy, list_strategy_variants
+from raylm.training.planning.network import warn_about_network
 from raylm.training.planning.plan import Plan
 from raylm.training.planning.search import LayoutEstimate, search_layouts
 from raylm.training.resolve import ResolvedRun
@@ -86,6 +87,7 @@ def plan_training(
     steps = order.num_steps
     warn_about_run_length(config, steps)
     warn_about_idle_workers(config, data.table, order)
+    warn_about_network(best, workload)
     tokens = round(tokens_per_step * steps)
     flops = module.count_flops(tokens=packing.computed_ratio, loss_tokens=1 if prompts else data.loss_token_ratio)
     if tokens_per_second is None:

@@ -124,7 +124,8 @@ def find_planned_machines(config: TrainConfig, memory_gib: float | None) -> Mach
         if config.rollout and not config.rollout.placement.selects_nodes:
             machines = replace(machines, engine_gpu_bytes=num_bytes)
         if not machines.total_gpus:
-            machines = replace(machines, free_gpus=(cluster.max_workers,), total_gpus=(cluster.max_workers,))
+            gpus = _take_gpus([8] * cluster.max_workers, cluster.max_workers)  # the usual node has eight
+            machines = replace(machines, free_gpus=gpus, total_gpus=gpus)
         return replace(machines, gpu=replace(machines.gpu or Gpu("GPU", 0), memory_bytes=num_bytes), host_bytes=0)
     return replace(machines, host_bytes=num_bytes * machines.count_node_workers(cluster.max_workers))
 

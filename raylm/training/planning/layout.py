@@ -26,6 +26,7 @@ from raylm.training.planning.advice import Settings, advise_after_failure, advis
 from raylm.training.planning.duration import estimate_min_seconds
 from raylm.training.planning.hardware import Machines
 from raylm.training.planning.memory import FP32, estimate_file_bytes
+from raylm.training.planning.network import warn_about_network
 from raylm.training.planning.search import LayoutEstimate, search_layouts
 from raylm.utils.display import warn_once
 from raylm.utils.formatting import format_count, format_gib, format_labeled
@@ -64,8 +65,10 @@ def check_memory(
         DoesNotFitError: The weights, gradients and optimizer state alone are too large.
     """
     if not machines.has_known_size:
-        if machines.use_gpu and config.cluster.num_workers == "auto":
-            logger.warning("The GPUs' size is unknown, so the run uses one GPU. For more, set num_workers.")
+        settings = (config.cluster.num_workers, config.training.strategy, config.training.micro_batch_tokens)
+        if machines.use_gpu and "auto" in settings:
+            problem = "The GPUs' size is unknown, so `auto` means one GPU, no sharding and small micro-batches."
+            warn_once(logger, f"{problem} Set num_workers, strategy and micro_batch_tokens yourself.")
         return None
     if machines.gpu and machines.gpu.is_busy:
         logger.warning(
@@ -93,6 +96,7 @@ def check_memory(
         )
     elif machines.use_gpu:
         logger.info("%s", format_labeled([("memory", describe_memory(estimate))]))
+    warn_about_network(estimate, workload)
     if config.export.enabled and 0 < machines.host_bytes < estimate.memory.exporting:
         logger.warning(
             "The export needs %s GiB of host memory, but a node has %s GiB. If it fails, run `raylm export` elsewhere.",

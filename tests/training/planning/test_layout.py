@@ -16,12 +16,13 @@ from raylm.cluster.hardware import Gpu
 from raylm.config.load import load_config, replace_overrides
 from raylm.config.train import TrainConfig
 from raylm.errors import DoesNotFitError
-from raylm.training.planning import estimator
+from raylm.training.planning import estimator, network
 from raylm.training.planning.advice import advise_after_failure, list_overrides
 from raylm.training.planning.hardware import PROCESS_BYTES, Machines
 from raylm.training.planning.layout import check_memory
 from raylm.training.planning.plain_settings import find_plain_settings
 from raylm.training.planning.search import LayoutEstimate, search_layouts
+from raylm.utils.display import warn_once
 from tests.support.machines import (
     A100,
     H100,
@@ -194,17 +195,41 @@ def test_a_refusal_has_advice_that_fits(
         ([FULL, "strategy=fsdp", "cpu_offload=true"], cards(1, 1)),
         (["precision=bf16"], Machines(host_bytes=PROCESS_BYTES + GIB, use_gpu=False)),
         ([], Machines(free_gpus=(8,), total_gpus=(8,))),
+        (["num_workers=64"], Machines(can_grow=True)),
         ([FULL, "num_workers=[1, 8]"], cards(12, 8)),
         ([], describe_machines(replace(T4, is_busy=True), 7)),
     ],
-    ids=["activations", "offloaded", "memory-mapped", "unknown size", "elastic minimum", "busy"],
+    ids=["activations", "offloaded", "memory-mapped", "unknown size", "no node", "elastic minimum", "busy"],
 )
 def test_what_is_uncertain_only_gets_a_warning(
     describe: Describe, settings: list[str], machines: Machines, caplog: pytest.LogCaptureFixture
 ) -> None:
+    warn_once.cache_clear()
     config = describe(*settings, "export.enabled=false")
     check_memory(config, describe_workload(config), machines)
     assert [record.levelname for record in caplog.records].count("WARNING") == 1
+
+
+@pytest.mark.parametrize(
+    ("settings", "gpus_per_node", "warns"),
+    [
+        ([FULL, "strategy=deepspeed"], 8, True),
+        ([FULL, "strategy=deepspeed"], 16, False),
+        (["strategy=fsdp"], 8, True),
+        (["strategy=fsdp", "shard_size=8"], 8, False),
+        ([], 8, False),
+        ([FULL], 8, True),
+        ([FULL, "global_batch_size=4096"], 8, False),
+    ],
+    ids=str,
+)
+def test_gpus_that_would_mostly_wait_for_the_network_get_a_warning(
+    describe: Describe, settings: list[str], gpus_per_node: int, warns: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    warn_once.cache_clear()
+    config = describe("num_workers=16", *settings)
+    check_memory(config, describe_workload(config), cards(79, gpus_per_node))
+    assert any(record.name == network.__name__ for record in caplog.records) == warns
 
 
 @pytest.mark.parametrize(
