@@ -33,6 +33,7 @@ from raylm.training.checks.cluster import check_trial_nodes
 from raylm.tuning.resources import (
     count_local_cpus,
     find_driver_node,
+    hold_trial_node,
     limit_to_driver_node,
     plan_resources,
     trains_in_actor,
@@ -314,7 +315,7 @@ def _run(
     cluster = runs[0].cluster
     num_cpus = count_local_cpus(runs, config.max_concurrent_trials) if would_start_ray(cluster.address) else 1
     with connect_to_ray(cluster.address, num_cpus=num_cpus), work_folder(configs.dir.path / "data") as scratch:
-        with _name_file_in_errors(source):
+        with _name_file_in_errors(source), hold_trial_node(runs):
             resources, concurrency = plan_resources(runs, config.resources, config.max_concurrent_trials, list_nodes())
             check_trial_nodes(runs, resources, scratch)
             machines = find_trial_machines(runs[0], resources)
