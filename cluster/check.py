@@ -1,10 +1,11 @@
 """Checks that every node in a Ray cluster is ready to train: storage, disks, versions, network, shared memory and GPUs.
 
-ray job submit --working-dir . -- python -m cluster.check output=/shared/runs
+ray job submit --working-dir . -- python -m cluster.check output=s3://bucket/runs
 
 Prints a node table, the gloo and NCCL all-reduce bandwidth, and a fix for each problem. Exits with 1 if a problem
 would break a run, or 2 if the check itself can't run. Without a cluster, it checks this machine. It's safe to run on a
-busy cluster, because its tasks reserve no CPUs and only use free GPUs.
+busy cluster, because its tasks reserve no CPUs and only use free GPUs. If the workers have scaled to zero, submit it
+with `--entrypoint-num-cpus 1`, which makes the autoscaler start one.
 """
 
 import os
@@ -17,9 +18,7 @@ import sys
 import tempfile
 import time
 import tomllib
-import uuid
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import timedelta
 from importlib import metadata
@@ -29,12 +28,15 @@ from typing import TYPE_CHECKING, Any
 from packaging.requirements import Requirement
 
 from raylm.cluster.connection import connect_to_ray
+from raylm.cluster.placement import Node, can_grow, list_nodes, sum_resource
 from raylm.cluster.ray_internals import read_free_resources
 from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.errors import RaylmError, RunDirError, first_line, join_names, last_line
 from raylm.runs.run_dir import locate_run_dir, resolve_storage_uri
-from raylm.storage.remote_path import delete_path, make_folder, parse_path
+from raylm.storage.filesystem import get_scheme
+from raylm.storage.probe import describe_missing_variables, open_probe, use_probe
+from raylm.storage.urls import redact_secrets
 from raylm.training.launch.nodes import choose_interface
 from raylm.utils.formatting import align_columns, format_count
 
@@ -98,14 +100,14 @@ def main(settings: Sequence[str]) -> int:
     folder = resolve_storage_uri(config) or str(locate_run_dir(config))
     with connect_to_ray(None) as ray:
         nodes = sorted((node for node in ray.nodes() if node["Alive"]), key=lambda node: node["NodeManagerAddress"])
-        with token_file(folder) as token:
-            reports = run_on_nodes(ray, nodes, inspect_node, [(folder, token, dependencies())] * len(nodes))
+        faults = list(find_unchecked_workers(list_nodes()))
+        reports = inspect_nodes(ray, nodes, folder)
         ranks = place_ranks(nodes, reports, read_free_resources())
         all_reduces = [run_all_reduce(ray, backend, rank_nodes) for backend, rank_nodes in ranks.items()]
     print("\n".join(align_columns([HEADER, *map(table_row, nodes, reports)])))
     print("", *all_reduces, sep="\n")
     expected = versions_of(dependencies())
-    faults = [fault for pair in zip(nodes, reports, strict=True) for fault in find_faults(*pair, expected)]
+    faults += [fault for pair in zip(nodes, reports, strict=True) for fault in find_faults(*pair, expected)]
     faults += [fault for all_reduce in all_reduces for fault in find_network_faults(all_reduce)]
     for is_serious, text in faults:
         print(f"\n{'fault' if is_serious else 'warning'}: {text}")
@@ -138,21 +140,17 @@ def run_on_nodes(
     return reports
 
 
-@contextmanager
-def token_file(folder: str) -> Iterator[str]:
-    """Creates a temporary, randomly named file in the run directory, to test whether the nodes can see it."""
-    token = f".check-{uuid.uuid4().hex}"
-    path = parse_path(folder)
+def inspect_nodes(ray: Any, nodes: Sequence[Any], folder: str) -> list[Report]:
+    """Returns each node's measurements. Raises RaylmError if the driver itself can't use the folder or bucket."""
+    packages = dependencies()
     try:
-        make_folder(path)
-        (path / token).write_bytes(b"")
+        with open_probe(folder) as probe:
+            return run_on_nodes(ray, nodes, inspect_node, [(probe, list(os.environ), packages)] * len(nodes))
     except OSError as error:
         raise RunDirError(folder, f"cannot be written: {first_line(error)}.", "Choose another output.") from None
-    yield token
-    delete_path(path / token)
 
 
-def inspect_node(folder: str, token: str, packages: Sequence[str]) -> Report:
+def inspect_node(probe: str, driver_variables: Sequence[str], packages: Sequence[str]) -> Report:
     """Returns measurements for the node it runs on."""
     import psutil
     import ray
@@ -161,8 +159,8 @@ def inspect_node(folder: str, token: str, packages: Sequence[str]) -> Report:
     interfaces = psutil.net_if_addrs().items()
     temporary = shutil.disk_usage(tempfile.gettempdir())
     return {
-        "storage": storage_problem(folder, token),
-        "free": shutil.disk_usage(folder).free if Path(folder).is_dir() else None,
+        "storage": describe_storage_problem(probe, driver_variables),
+        "free": shutil.disk_usage(probe).free if os.path.isdir(probe) else None,
         "tmp_used": 1 - temporary.free / temporary.total,
         "shm": shutil.disk_usage("/dev/shm").total,
         "interface": next(
@@ -173,18 +171,20 @@ def inspect_node(folder: str, token: str, packages: Sequence[str]) -> Report:
     }
 
 
-def storage_problem(folder: str, token: str) -> str | None:
-    """Returns why this node cannot use the run directory."""
+def describe_storage_problem(probe: str, driver_variables: Sequence[str]) -> str | None:
+    """Returns why this node can't use the output folder or bucket, and how to fix it."""
     try:
-        path = parse_path(folder)
-        if not (path / token).is_file():
-            return "is not the same folder as on the driver"
-        own = path / f"{token}-{uuid.uuid4().hex}"
-        own.write_bytes(bytes(2**20))
-        delete_path(own)
-    except (OSError, RaylmError) as error:
-        return f"cannot be used: {first_line(error)}"
-    return None
+        use_probe(probe)
+    except RaylmError as error:
+        problem = f"output {error.problem}"
+    except OSError as error:
+        problem = f"output cannot be used: {first_line(error)}."
+    else:
+        return None
+    if not get_scheme(probe):
+        return f"{problem} Mount the same file system there on all nodes, with write access, or use a bucket."
+    remedy = "Give this node a role or service account that can list, read, write and delete the bucket's objects."
+    return redact_secrets(f"{problem} {describe_missing_variables(driver_variables)} {remedy}")
 
 
 def inspect_gpus() -> Report:
@@ -317,6 +317,13 @@ def versions_of(packages: Sequence[str]) -> dict[str, str]:
     return {"python": platform.python_version(), **{name: installed.get(name, "missing") for name in packages}}
 
 
+def find_unchecked_workers(nodes: Sequence[Node]) -> Iterator[tuple[bool, str]]:
+    """Yields a warning if the workers have scaled to zero, since they may not have the head's credentials."""
+    if can_grow(nodes) and not sum_resource(nodes, "CPU"):
+        remedy = "To start one, submit this check with `ray job submit --entrypoint-num-cpus 1`."
+        yield False, f"no worker is running, so only the head was checked. {remedy}"
+
+
 def find_faults(node: Any, report: Report, expected: dict[str, str]) -> Iterator[tuple[bool, str]]:
     """Yields a node's problems: whether each would break a run, and how to fix it."""
     name = node["NodeManagerHostname"]
@@ -324,8 +331,7 @@ def find_faults(node: Any, report: Report, expected: dict[str, str]) -> Iterator
         yield True, f"{name} can't run tasks: {report['error']}. Submit this check as a Ray job, or restart Ray there."
         return
     if report["storage"]:
-        remedy = "Mount the same file system there on all nodes, with write access."
-        yield True, f"{name}: output {report['storage']}. {remedy}"
+        yield True, f"{name}: {report['storage']}"
     if report["free"] is not None and report["free"] < GIB:
         yield True, f"{name}: output has less than 1 GiB free. Delete old runs, or use a larger volume."
     if report["tmp_used"] > 0.95:
@@ -385,5 +391,5 @@ if __name__ == "__main__":
     try:
         sys.exit(main(sys.argv[1:]))
     except RaylmError as error:
-        print(f"error: {error}", file=sys.stderr)
+        print(redact_secrets(f"error: {error}"), file=sys.stderr)
         sys.exit(2)

@@ -10,6 +10,8 @@ import torch
 import torch.distributed as dist
 
 from cluster import check
+from raylm.cluster.placement import NODE_GROUP, Node
+from raylm.storage.probe import open_probe
 
 GIB = 2**30
 NODE = {"NodeManagerHostname": "h1", "Resources": {"CPU": 4.0, "GPU": 2.0, "object_store_memory": 4.0 * GIB}}
@@ -30,7 +32,7 @@ REPORT = {
     ("changes", "is_serious", "text"),
     [
         ({"error": "no answer"}, True, "h1 can't run tasks: no answer. Submit this check as a Ray job"),
-        ({"storage": "is not the same folder as on the driver"}, True, "Mount the same file system"),
+        ({"storage": "output cannot be read."}, True, "h1: output cannot be read"),
         ({"free": GIB // 2}, True, "output has less than 1 GiB free"),
         ({"tmp_used": 0.96}, True, "is almost full"),
         (
@@ -56,6 +58,37 @@ def test_one_machine_is_ready(ray_cluster: Any, tmp_path: Path, capsys: pytest.C
     assert "gloo all-reduce, 1 rank on 1 node: skipped" in output
     assert "1 node, 0 faults" in output
     assert not list((tmp_path / "new").iterdir())
+
+
+def test_a_bucket_is_ready(ray_cluster: Any, bucket: Any, s3_server: str) -> None:
+    endpoint = f"endpoint_override={s3_server.removeprefix('http://')}&scheme=http"
+    assert check.main([f"storage_path=s3://data/runs?{endpoint}", "output=new"]) == 0
+    assert [entry.key for entry in bucket.objects.all()] == ["runs/new/"]  # Arrow's marker for an empty folder
+
+
+def test_a_node_without_credentials_hears_which_it_lacks(bucket: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "hunter2hunter2")
+    driver_variables = list(os.environ)
+    with open_probe("s3://data/runs") as probe, monkeypatch.context() as node:
+        assert check.describe_storage_problem(probe, driver_variables) is None
+        node.delenv("AWS_SECRET_ACCESS_KEY")
+        problem = check.describe_storage_problem(probe.replace("runs", "elsewhere"), driver_variables)
+    assert problem
+    assert "AWS_SECRET_ACCESS_KEY" in problem
+    assert "hunter2" not in problem
+
+
+def test_a_urls_signature_stays_hidden() -> None:
+    problem = check.describe_storage_problem("s3://data/runs/probe?signature=hunter2", [])
+    assert problem
+    assert "hunter2" not in problem
+
+
+def test_workers_that_have_scaled_to_zero_cause_a_warning() -> None:
+    head = Node({}, {NODE_GROUP: "head"})
+    [(is_serious, _)] = check.find_unchecked_workers([head])
+    assert not is_serious
+    assert not list(check.find_unchecked_workers([head, Node({"CPU": 4}, {NODE_GROUP: "workers"})]))
 
 
 def test_two_ranks_report_their_bandwidth(ray_cluster: Any) -> None:

@@ -77,7 +77,7 @@ def test_a_run_directory_that_is_not_shared_is_refused(three: Hosts) -> None:
 
 def test_the_cluster_check_finds_an_unshared_folder(three: Hosts) -> None:
     output = run_refused(three, "python", "-m", "cluster.check", "output=/root/runs")
-    assert "fault: h2: output is not the same folder as on the driver" in output
+    assert "fault: h2: output is not the same folder as on the driver. Mount" in output
     assert "gloo all-reduce, 3 ranks on 3 nodes" in output
     assert "GB/s bus bandwidth" in output
 

@@ -1,8 +1,8 @@
 """Checks that the workers' nodes have the right devices, packages and files."""
 
 import os
-import uuid
 from collections.abc import Mapping, Sequence
+from contextlib import nullcontext
 from importlib import metadata
 from itertools import chain
 from pathlib import Path
@@ -19,7 +19,7 @@ from raylm.data.files.readers import find_readable_files
 from raylm.errors import ClusterError, RaylmError, join_names
 from raylm.runs.run_dir import RunDir, resolve_storage_uri
 from raylm.storage.filesystem import ARROW_SCHEMES, get_scheme
-from raylm.storage.remote_path import RemotePath
+from raylm.storage.probe import describe_missing_variables, open_probe, use_probe
 from raylm.trainer.job import Resources
 from raylm.training.launch.nodes import list_rollout_demands, make_unshared_error
 from raylm.training.resume.fingerprint import list_code_files
@@ -90,23 +90,20 @@ def check_nodes(config: TrainConfig, hosts: Mapping[str, str]) -> None:
     uri = resolve_storage_uri(config)
     sources = (*config.data.train, *config.data.eval)
     urls = [source.path for source in sources if get_scheme(source.path) in ARROW_SCHEMES]
-    variables = [name for name in os.environ if name.startswith(("AWS_", "AZURE_", "GOOGLE_"))]
+    variables = list(os.environ)
 
     def list_versions() -> set[str]:  # a nested function, because Ray sends its code, even to nodes without raylm
         packages = ((package.name, package.version.partition("+")[0]) for package in metadata.distributions())
         return {f"{name} {version}" for name, version in packages if name in ("raylm", "torch", "ray")}
 
-    def describe_storage_problem() -> str:
+    def describe_storage_problem(probe: str | None) -> str:
         try:
-            if uri:
-                probe = RemotePath.from_url(uri) / f".raylm-{uuid.uuid4().hex}"
-                probe.write_bytes(b"")
-                probe.delete()
+            if probe:
+                use_probe(probe)
             for url in urls:
                 find_readable_files(url, "data.train")
         except RaylmError as error:
-            missing = join_names([name for name in variables if name not in os.environ]) or "none"
-            return f"{error.where}: {error.problem} Variables set only on the driver: {missing}."
+            return f"{error.where}: {error.problem} {describe_missing_variables(variables)}"
         return ""
 
     driver_versions = list_versions()
@@ -121,7 +118,9 @@ def check_nodes(config: TrainConfig, hosts: Mapping[str, str]) -> None:
         raise ClusterError("; ".join(mismatches), problem, "Use the same versions.")
     if not uri and not urls:
         return
-    for node, problem in call_on_nodes(hosts, describe_storage_problem).items():
+    with open_probe(uri) if uri and hosts else nullcontext() as probe:
+        problems = call_on_nodes(hosts, describe_storage_problem, probe)
+    for node, problem in problems.items():
         if problem:
             raise ClusterError(hosts[node], problem, "Set the credentials on each node before starting Ray.")
 

@@ -1,3 +1,4 @@
+import json
 import os
 import socket
 from importlib.metadata import version
@@ -236,13 +237,19 @@ def test_nodes_with_other_versions_are_named(other_node: RunDir, monkeypatch: py
         check_cluster(_config(cpus_per_worker=1), other_node, Resources())
 
 
-def test_variables_that_only_the_driver_has_are_named(other_node: RunDir, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_node_that_cannot_read_the_bucket_is_named_with_the_variables_it_lacks(
+    other_node: RunDir, bucket: Any, s3_server: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("AWS_SESSION_TOKEN", "secret")
-    storage = "s3://data/a?endpoint_override=127.0.0.1:9&scheme=http"
+    storage = f"s3://data/a?endpoint_override={s3_server.removeprefix('http://')}&scheme=http"
     config = load_config(TrainConfig, {"model.path": "m", "data.train": "d", "run.storage_path": storage})
-    problem = rf"{socket.gethostname()}: s3://data/a/\S+: cannot be written: .* only on the driver: AWS_SESSION_TOKEN\."
-    with pytest.raises(ClusterError, match=problem):
+    check_cluster(config, other_node, Resources())
+    denial = {"Effect": "Deny", "Principal": "*", "Action": "s3:GetObject", "Resource": "arn:aws:s3:::data/*/driver"}
+    bucket.Policy().put(Policy=json.dumps({"Statement": [denial]}))
+    with pytest.raises(ClusterError, match="AWS_SESSION_TOKEN") as raised:
         check_cluster(config, other_node, Resources())
+    assert raised.value.where == socket.gethostname()
+    assert not [entry.key for entry in bucket.objects.all() if ".raylm-" in entry.key]
 
 
 def test_the_network_interface_is_that_of_rays_address(monkeypatch: pytest.MonkeyPatch) -> None:
