@@ -1,12 +1,12 @@
-# Runs an OpenAI-compatible server:
+# Serves train.yaml's model from the bucket, with an OpenAI-compatible API. Fill in YOUR-BUCKET, then:
 #   kubectl create secret generic raylm-api-key --from-literal=key=$(openssl rand -hex 32)
-#   kubectl apply -f cluster/kuberay/storage.yaml -f cluster/kuberay/serve.yaml
+#   kubectl apply -f cluster/kuberay/service_account.yaml -f cluster/kuberay/serve.yaml
 #   kubectl wait --for=condition=Ready --timeout=30m rayservice/raylm
-#   kubectl port-forward service/raylm-serve-svc 8000 # requests name the model SmolLM2-135M-Instruct
+#   kubectl port-forward service/raylm-serve-svc 8000 # requests name the model tickets
 # Edit serveConfigV2 to upgrade the model in place. For any other change, KubeRay starts a second cluster, switches
 # traffic over once it's ready, and deletes the old cluster.
-# docs/cluster.md shows how to create the secrets for a private registry and HF_TOKEN. We've run this file's containers
-# on CPUs with the operator's commands, but not on Kubernetes.
+# docs/cluster.md shows how to create the secrets for a private registry and HF_TOKEN. We haven't run this file on
+# Kubernetes or on GPUs.
 apiVersion: ray.io/v1
 kind: RayService
 metadata:
@@ -20,10 +20,11 @@ spec:
         route_prefix: /
         import_path: raylm.serving:build_app
         args:
-          model: HuggingFaceTB/SmolLM2-135M-Instruct # or an export, such as /shared/runs/tiny/export
+          model: s3://YOUR-BUCKET/runs/zero3 # or a Hub ID, such as HuggingFaceTB/SmolLM2-135M-Instruct
+          name: tickets
           num_replicas: [1, 4] # autoscaling: minimum and maximum
           num_cpus: 4
-          num_gpus: 0 # per replica; set to 1 with GPUs, or they stay idle
+          num_gpus: 1 # per replica
   rayClusterConfig:
     rayVersion: 2.61.0
     authOptions: {mode: token} # protects Ray's ports; the server's API key is set below
@@ -36,9 +37,8 @@ spec:
         spec:
           containers:
             - name: head
-              image: raylm:0.9.0 # built with cluster/image/Dockerfile; prefix it with your registry
+              image: raylm:0.9.0 # built with cluster/image/Dockerfile and DEVICE=gpu; prefix it with your registry
               env: &env
-                - {name: HF_HOME, value: /shared/huggingface} # downloads models once for all pods
                 - {name: HF_TOKEN, valueFrom: {secretKeyRef: {name: raylm-hf-token, key: token, optional: true}}}
                 - {name: VLLM_API_KEY, valueFrom: {secretKeyRef: {name: raylm-api-key, key: key}}}
                 # What `raylm serve` sets for itself. Without these, requests go through Ray's much slower Python proxy.
@@ -60,17 +60,16 @@ spec:
                     http-request set-header x-request-timeout-seconds 2 if { path_end /health }
                     http-response set-status 503 if { status 408 } { var(txn.is_health) -m found }
                     default-server
-              volumeMounts: &mounts
-                - {name: shared, mountPath: /shared}
+              volumeMounts: &mounts [] # see shared_folder.yaml
               resources:
                 limits: {cpu: 2, memory: 8Gi}
+          serviceAccountName: raylm # gives access to the bucket; see service_account.yaml
           imagePullSecrets: &registry [{name: raylm-registry}] # only has to exist for a private registry
-          securityContext: &security {fsGroup: 1000} # the image's user; see storage.yaml
-          volumes: &volumes
-            - {name: shared, persistentVolumeClaim: {claimName: raylm-shared}}
+          securityContext: &security {fsGroup: 1000} # the image's user
+          volumes: &volumes [] # see shared_folder.yaml
     workerGroupSpecs:
       - groupName: workers
-        minReplicas: 1
+        minReplicas: 0
         maxReplicas: 5 # one spare, because an upgrade starts a new replica before stopping an old one
         template:
           spec:
@@ -80,7 +79,10 @@ spec:
                 env: *env
                 volumeMounts: *mounts
                 resources:
-                  limits: {cpu: 4, memory: 16Gi} # with GPUs, add nvidia.com/gpu: 1, and set num_gpus above
+                  limits: {cpu: 4, memory: 16Gi, nvidia.com/gpu: 1} # for CPUs, remove the GPU and set num_gpus to 0
+                  requests: {ephemeral-storage: 40Gi} # each pod downloads the model, and another during an upgrade
+            tolerations: [{key: nvidia.com/gpu, operator: Exists, effect: NoSchedule}]
+            serviceAccountName: raylm
             imagePullSecrets: *registry
             securityContext: *security
             volumes: *volumes

@@ -1,5 +1,6 @@
 # A cluster on your own machines. Each needs Docker, SSH and a shared file system (such as NFS) mounted at /shared. See
 # docs/cluster.md for the commands. `ray down` stops Ray but leaves the machines running.
+# For an S3-compatible store instead, remove both options with /shared, and put its AWS_* variables in raylm.env.
 # We've run it over SSH on three hosts without GPUs, with Podman in Docker's place.
 cluster_name: raylm # also part of /tmp/ray_tmp_mount/raylm below, where Ray puts the file_mounts on each host
 provider:

@@ -34,10 +34,13 @@ RUNTIME_GIB = 3
 """Margin for the host memory of Ray's own processes, CUDA and NCCL, which the planner doesn't count."""
 NODE_DISK_GB = 100 + 2 * 10
 """A machine image with NVIDIA's tools, and the container image with the GPU packages: downloaded and unpacked."""
+EXPORT_GB = 8 * 6.74
+"""What a node needs to export Llama 2 7B from a bucket: the base model, the fp32 weights and the export."""
 
 
 def _variants() -> dict[str, Any]:
-    """Returns the manifests of train.yaml and serve.yaml: as they are, and with each commented option."""
+    """Returns the manifests of train.yaml and serve.yaml: as they are, with each commented option, and with the
+    lines that shared_folder.yaml gives."""
     found = {}
     for name in ("train", "serve"):
         text = (ROOT / f"cluster/kuberay/{name}.yaml").read_text(encoding="utf-8")
@@ -45,6 +48,10 @@ def _variants() -> dict[str, Any]:
         for option in re.finditer(r"^ *(# )(\w+: .*)", text, re.MULTILINE):
             with_option = text[: option.start(1)] + text[option.end(1) :]
             found[f"{name} {option[2]}"] = yaml.safe_load(with_option)
+        shared = (ROOT / "cluster/kuberay/shared_folder.yaml").read_text(encoding="utf-8")
+        for anchor, items in re.findall(r"(&\w+) (\[.*)", shared):
+            text = text.replace(f"{anchor} []", f"{anchor} {items}")
+        found[f"{name} shared"] = yaml.safe_load(text)
     return found
 
 
@@ -62,7 +69,7 @@ def _pods(manifest: Any) -> list[Any]:
 
 def test_the_options_are_found() -> None:
     options = [name.split()[1] for name in VARIANTS if " " in name]
-    assert options == ["labels:", "labels:", "gcsFaultToleranceOptions:"]
+    assert options == ["labels:", "labels:", "shared", "gcsFaultToleranceOptions:", "shared"]
 
 
 @pytest.mark.parametrize("name", VARIANTS)
@@ -102,25 +109,44 @@ def test_every_pod_can_pull_a_private_image_and_every_node_a_gated_model() -> No
         assert token["valueFrom"]["secretKeyRef"]["optional"]
 
 
-def test_the_training_uses_valid_settings_and_the_shared_volume() -> None:
+def test_the_training_uses_valid_settings_and_a_bucket() -> None:
     manifest = VARIANTS["train"]
     command, program, *words = shlex.split(manifest["spec"]["entrypoint"].replace(APP, shlex.quote(str(ROOT))))
     args = runpy.run_path(program)["parser"].parse_args(words)
     [group] = _cluster(manifest)["workerGroupSpecs"]
     assert command == "python"
     assert Path(args.data).is_file()
-    assert args.num_workers == group["replicas"]
+    assert args.num_workers == group["maxReplicas"]
+    assert args.output.startswith("s3://")
+    assert args.output in VARIANTS["serve"]["spec"]["serveConfigV2"]
     settings = {"model": args.model, "data": args.data, "num_workers": args.num_workers, "use_gpu": args.use_gpu}
-    nodes = [Node({"CPU": 4}, {NODE_GROUP: group["groupName"]}) for _ in range(group["replicas"])]
-    assert not plan_resources(load_config(TrainConfig, None, settings), nodes).use_gpu
+    assert plan_resources(load_config(TrainConfig, None, settings), [Node({}, {NODE_GROUP: "headgroup"})]).use_gpu
     for pod in _pods(manifest):
         assert {"name": STOP_WAIT_VARIABLE, "value": "600"} in pod["containers"][0]["env"]
-        [mount] = pod["containers"][0]["volumeMounts"]
-        assert args.output.startswith(mount["mountPath"])
-    storage = yaml.safe_load((ROOT / "cluster/kuberay/storage.yaml").read_text())
-    claims = {volume["persistentVolumeClaim"]["claimName"] for pod in _pods(manifest) for volume in pod["volumes"]}
-    assert claims == {storage["metadata"]["name"]}
-    assert storage["spec"]["accessModes"] == ["ReadWriteMany"]
+
+
+@pytest.mark.parametrize("name", ["train", "serve"])
+def test_gpu_pods_scale_from_zero_and_reach_the_bucket_by_their_service_account(name: str) -> None:
+    account = yaml.safe_load((ROOT / "cluster/kuberay/service_account.yaml").read_text())
+    cluster = _cluster(VARIANTS[name])
+    [group] = cluster["workerGroupSpecs"]
+    assert cluster["enableInTreeAutoscaling"]
+    assert group["minReplicas"] == 0
+    pods = _pods(VARIANTS[name])
+    assert [pod["containers"][0]["resources"]["limits"].get("nvidia.com/gpu") for pod in pods] == [None, 1]
+    for pod in pods:
+        assert pod["serviceAccountName"] == account["metadata"]["name"]
+        assert not pod["volumes"]
+
+
+@pytest.mark.parametrize("name", ["train shared", "serve shared"])
+def test_every_pod_can_mount_the_shared_folder_instead(name: str) -> None:
+    claim = yaml.safe_load((ROOT / "cluster/kuberay/shared_folder.yaml").read_text())
+    assert claim["spec"]["accessModes"] == ["ReadWriteMany"]
+    for pod in _pods(VARIANTS[name]):
+        [volume] = pod["volumes"]
+        assert volume["persistentVolumeClaim"]["claimName"] == claim["metadata"]["name"]
+        assert pod["containers"][0]["volumeMounts"] == [{"name": volume["name"], "mountPath": "/shared"}]
 
 
 @pytest.mark.parametrize("name", [name for name in VARIANTS if name.startswith("serve")])
@@ -133,7 +159,9 @@ def test_the_server_uses_valid_settings_and_fits_into_a_pod_also_during_an_upgra
     assert application.import_path == "raylm.serving:build_app"
     args = load_config(ServeArgs, application.args)
     [group] = _cluster(manifest)["workerGroupSpecs"]
-    assert args.num_cpus <= group["template"]["spec"]["containers"][0]["resources"]["limits"]["cpu"]
+    limits = group["template"]["spec"]["containers"][0]["resources"]["limits"]
+    assert args.num_cpus <= limits["cpu"]
+    assert args.num_gpus == limits["nvidia.com/gpu"]
     assert args.max_replicas < group["maxReplicas"]
 
 
@@ -183,7 +211,7 @@ def _compute_worker_gib(memory_gib: float, object_store_gib: float) -> float:
 
 @pytest.mark.parametrize("name", ["aws", "gcp"])
 def test_a_cloud_node_fits_lisa_7b(name: str) -> None:
-    """`ray up` makes /dev/shm as large as the object store. Downloads and runs are on the file server."""
+    """`ray up` makes /dev/shm as large as the object store. Checkpoints go straight to the bucket."""
     from ray._private.ray_constants import DEFAULT_OBJECT_STORE_MEMORY_PROPORTION
 
     config = yaml.safe_load((ROOT / f"cluster/ray_up/{name}.yaml").read_text(encoding="utf-8"))
@@ -198,18 +226,29 @@ def test_a_cloud_node_fits_lisa_7b(name: str) -> None:
     object_store_gib = DEFAULT_OBJECT_STORE_MEMORY_PROPORTION * memory_gib
     assert node_type["resources"] == {"CPU": num_cpus, "GPU": 1}
     assert _compute_worker_gib(memory_gib, object_store_gib) >= read_lisa_needs().host_gib
-    assert disk_gb >= NODE_DISK_GB
-    assert {"--env=HF_HOME=/shared/huggingface", "--volume=/shared:/shared"} <= set(config["docker"]["run_options"])
+    assert disk_gb >= NODE_DISK_GB + EXPORT_GB
+
+
+@pytest.mark.parametrize(("name", "identity"), [("aws", "IamInstanceProfile"), ("gcp", "serviceAccounts")])
+def test_cloud_workers_scale_from_zero_and_reach_the_bucket_by_their_role(name: str, identity: str) -> None:
+    """Ray only gives the head a role by default."""
+    config = yaml.safe_load((ROOT / f"cluster/ray_up/{name}.yaml").read_text(encoding="utf-8"))
+    workers = config["available_node_types"]["gpu"]
+    assert workers["min_workers"] == 0
+    assert workers["node_config"][identity]
+    assert "/shared" not in str(config)
 
 
 def test_a_training_pod_and_the_shared_volume_fit_lisa_7b() -> None:
     """KubeRay mounts /dev/shm itself. The object store in it counts toward the pod's memory limit."""
     needs = read_lisa_needs()
     [group] = _cluster(VARIANTS["train"])["workerGroupSpecs"]
-    memory_gib = int(group["template"]["spec"]["containers"][0]["resources"]["limits"]["memory"].removesuffix("Gi"))
+    resources = group["template"]["spec"]["containers"][0]["resources"]
+    memory_gib = int(resources["limits"]["memory"].removesuffix("Gi"))
+    assert int(resources["requests"]["ephemeral-storage"].removesuffix("Gi")) * GIB >= EXPORT_GB * 1e9
     object_store_gib = int(group["rayStartParams"]["object-store-memory"]) / GIB
     assert _compute_worker_gib(memory_gib, object_store_gib) >= needs.host_gib
-    storage = yaml.safe_load((ROOT / "cluster/kuberay/storage.yaml").read_text())
+    storage = yaml.safe_load((ROOT / "cluster/kuberay/shared_folder.yaml").read_text())
     assert int(storage["spec"]["resources"]["requests"]["storage"].removesuffix("Gi")) >= needs.disk_gib
 
 
