@@ -49,6 +49,8 @@ parser.add_argument("--max-seq-len", type=int, default=2048, help="tokens per ro
 def main(args: argparse.Namespace) -> None:
     if not (args.model / "config.json").is_file():
         parser.error(f"{args.model} has no config.json. Use a local model folder, such as RUN/export.")
+    if args.output.parts and args.output.parts[0].endswith(":"):  # Path turns s3://bucket into a folder named s3:
+        parser.error("The output can't be a URI. Use a local folder, and upload it afterward.")
     if args.output.exists():
         parser.error(f"{args.output} already exists. Choose another folder.")
     if "runtime_resources" in args.output.resolve().parts:

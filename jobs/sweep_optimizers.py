@@ -1,6 +1,6 @@
 """Compares optimizers with Ray Tune, and exports the model with the lowest validation loss.
 
-    ray job submit --working-dir . -- python jobs/sweep_optimizers.py --output /shared/runs/optimizers
+    ray job submit --working-dir . -- python jobs/sweep_optimizers.py --output s3://bucket/runs/optimizers
 
 No learning rate suits every optimizer, so the sweep finds each one's best, starting from its default. Your own
 optimizers, written as file.py:Class, start from --own-rate. Trials run in parallel, one per GPU (or CPU core). If the
@@ -13,9 +13,9 @@ import sys
 import raylm
 
 parser = argparse.ArgumentParser(description="An optimizer and learning rate sweep on Ray Tune.")
-parser.add_argument("--model", default="HuggingFaceTB/SmolLM2-135M-Instruct", help="Hub ID or shared folder")
-parser.add_argument("--data", default="examples/data/identity.json", help="file, folder or hf://ORG/NAME")
-parser.add_argument("--output", default="~/raylm-runs/optimizers", help="a folder that all nodes share")
+parser.add_argument("--model", default="HuggingFaceTB/SmolLM2-135M-Instruct", help="Hub ID, URI or shared folder")
+parser.add_argument("--data", default="examples/data/identity.json", help="file, folder, URI or hf://ORG/NAME")
+parser.add_argument("--output", default="~/raylm-runs/optimizers", help="s3:// or gs:// URI, or shared folder")
 parser.add_argument(
     "--optimizers", nargs="+", default=["adamw", "lion", "examples/signum.py:Signum"], help="see docs/optimizers.md"
 )

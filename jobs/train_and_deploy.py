@@ -1,6 +1,6 @@
 """Fine-tunes a model, compares it with its base on held-out data, and deploys it only if it's significantly better.
 
-    ray job submit --working-dir . -- python jobs/train_and_deploy.py --output /shared/runs/assistant-1
+    ray job submit --working-dir . -- python jobs/train_and_deploy.py --output s3://bucket/runs/assistant-1
     python serve/client.py "Who are you?"  # on the head node
 
 The server outlives the job, and a later job with a new --output upgrades it, without comparing the two fine-tunes. With
@@ -9,15 +9,16 @@ fails and leaves the server alone. Without a cluster, Ray and the server stop wh
 """
 
 import argparse
+import os
 import sys
 
 import raylm
 
 parser = argparse.ArgumentParser(description="Train a model, and deploy it if it beats its base.")
-parser.add_argument("--model", default="HuggingFaceTB/SmolLM2-135M-Instruct", help="Hub ID or shared folder")
-parser.add_argument("--data", default="examples/data/identity.json", help="file, folder or hf://ORG/NAME")
+parser.add_argument("--model", default="HuggingFaceTB/SmolLM2-135M-Instruct", help="Hub ID, URI or shared folder")
+parser.add_argument("--data", default="examples/data/identity.json", help="file, folder, URI or hf://ORG/NAME")
 parser.add_argument("--eval-ratio", type=float, default=0.1, help="share to hold out; a verdict needs at least 10 rows")
-parser.add_argument("--output", default="~/raylm-runs/assistant", help="a folder that all nodes share")
+parser.add_argument("--output", default="~/raylm-runs/assistant", help="s3:// or gs:// URI, or shared folder")
 parser.add_argument("--port", type=int, default=8000, help="the server's port")
 parser.add_argument("--use-gpu", choices=["auto", "true", "false"], default="auto", help="auto: if a node has one")
 
@@ -30,13 +31,13 @@ def main(args: argparse.Namespace) -> None:
             eval_ratio=args.eval_ratio,  # never trained on, and evaluate() compares on these rows
             use_gpu=args.use_gpu,
             num_epochs=1,
-            output=f"{args.output}/fine-tuned",
+            output=os.path.join(args.output, "fine-tuned"),
             resume="auto",
         )
         if run.stopped:
             sys.exit(f"Not deployed: training stopped early because {run.stopped}.")
 
-        comparison = raylm.evaluate(run, use_gpu=args.use_gpu, output=f"{args.output}/evals")
+        comparison = raylm.evaluate(run, use_gpu=args.use_gpu, output=os.path.join(args.output, "evals"))
         print(comparison)
         if comparison.verdict != "better":
             sys.exit(f"Not deployed: the verdict is '{comparison.verdict}'.")

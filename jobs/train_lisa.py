@@ -1,6 +1,6 @@
 """Fine-tunes a model with LISA, which trains a few randomly chosen layers at a time (arXiv:2403.17919).
 
-    ray job submit --working-dir . -- python jobs/train_lisa.py --output /shared/runs/lisa
+    ray job submit --working-dir . -- python jobs/train_lisa.py --output s3://bucket/runs/lisa
 
 The frozen layers need no memory for gradients or optimizer state. If the job is interrupted, submit it again to resume.
 
@@ -14,9 +14,9 @@ import argparse
 import raylm
 
 parser = argparse.ArgumentParser(description="Memory-efficient fine-tuning with LISA.")
-parser.add_argument("--model", default="HuggingFaceTB/SmolLM2-135M-Instruct", help="Hub ID or shared folder")
-parser.add_argument("--data", default="examples/data/identity.json", help="file, folder or hf://ORG/NAME")
-parser.add_argument("--output", default="~/raylm-runs/lisa", help="a folder that all nodes share")
+parser.add_argument("--model", default="HuggingFaceTB/SmolLM2-135M-Instruct", help="Hub ID, URI or shared folder")
+parser.add_argument("--data", default="examples/data/identity.json", help="file, folder, URI or hf://ORG/NAME")
+parser.add_argument("--output", default="~/raylm-runs/lisa", help="s3:// or gs:// URI, or shared folder")
 parser.add_argument("--use-gpu", choices=["auto", "true", "false"], default="auto", help="auto: if a node has one")
 parser.add_argument("overrides", nargs="*", metavar="KEY=VALUE", help="other settings, which override the job's own")
 

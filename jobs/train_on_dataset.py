@@ -1,6 +1,6 @@
 """Prepares support tickets with Ray Data, then fine-tunes a model on the resulting Dataset with LoRA.
 
-    ray job submit --working-dir . -- python jobs/train_on_dataset.py --output /shared/runs/tickets
+    ray job submit --working-dir . -- python jobs/train_on_dataset.py --output s3://bucket/runs/tickets
 
 Your pipeline runs once, and its rows are saved in the output folder, where Ray Data tokenizes them. If the job is
 interrupted, submit it again to resume on the same rows.
@@ -14,9 +14,9 @@ import ray
 import raylm
 
 parser = argparse.ArgumentParser(description="Fine-tuning on a Ray Dataset.")
-parser.add_argument("--model", default="HuggingFaceTB/SmolLM2-135M-Instruct", help="Hub ID or shared folder")
+parser.add_argument("--model", default="HuggingFaceTB/SmolLM2-135M-Instruct", help="Hub ID, URI or shared folder")
 parser.add_argument("--data", default="examples/tickets.csv", help="CSV file, folder or URI")
-parser.add_argument("--output", default="~/raylm-runs/tickets", help="a folder that all nodes share")
+parser.add_argument("--output", default="~/raylm-runs/tickets", help="s3:// or gs:// URI, or shared folder")
 parser.add_argument("--use-gpu", choices=["auto", "true", "false"], default="auto", help="auto: if a node has one")
 
 

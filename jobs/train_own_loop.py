@@ -1,6 +1,6 @@
 """Streams conversations that raylm tokenizes into your own training loop, on a plain Ray Train TorchTrainer.
 
-    ray job submit --working-dir . -- python jobs/train_own_loop.py --output /shared/runs/own-loop
+    ray job submit --working-dir . -- python jobs/train_own_loop.py --output s3://bucket/runs/own-loop
 
 Only the Ray Data step comes from raylm, with its dataset formats, chat templates and loss masks. The rest is Ray and
 PyTorch, so checkpoints, resuming and exporting are up to you.
@@ -20,7 +20,7 @@ import raylm
 parser = argparse.ArgumentParser(description="raylm's tokens in a plain TorchTrainer.")
 parser.add_argument("--model", default="HuggingFaceTB/SmolLM2-135M-Instruct", help="Hub ID or shared folder")
 parser.add_argument("--data", default="examples/tickets.csv", help="CSV file, folder or URI")
-parser.add_argument("--output", default="~/raylm-runs/own-loop", help="a folder that all nodes share")
+parser.add_argument("--output", default="~/raylm-runs/own-loop", help="s3:// or gs:// URI, or shared folder")
 parser.add_argument("--num-workers", type=int, default=1, help="one per GPU. Ray Data needs a free CPU too")
 parser.add_argument("--num-epochs", type=int, default=2)
 parser.add_argument("--learning-rate", type=float, default=1e-4)
@@ -49,12 +49,13 @@ def main(args: argparse.Namespace) -> None:
     use_gpu = "GPU" in ray.cluster_resources() if args.use_gpu == "auto" else args.use_gpu == "true"
     as_text = pyarrow.csv.ConvertOptions(default_column_type="string")  # or 02134 would become 2134
     tokens = raylm.tokenize(ray.data.read_csv(args.data, convert_options=as_text), args.model)
+    storage_path = args.output if "://" in args.output else str(Path(args.output).expanduser().absolute())
     trainer = ray.train.torch.TorchTrainer(
         train,
         train_loop_config=vars(args),
         datasets={"train": tokens},
         scaling_config=ray.train.ScalingConfig(num_workers=args.num_workers, use_gpu=use_gpu),
-        run_config=ray.train.RunConfig(storage_path=str(Path(args.output).expanduser().absolute())),
+        run_config=ray.train.RunConfig(storage_path=storage_path),
     )
     trainer.fit()
 

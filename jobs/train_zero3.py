@@ -1,6 +1,6 @@
 """Streams a dataset through Ray Data, and fine-tunes all of a model's weights on it with DeepSpeed ZeRO-3.
 
-    ray job submit --working-dir . -- python jobs/train_zero3.py --output /shared/runs/zero3
+    ray job submit --working-dir . -- python jobs/train_zero3.py --output s3://bucket/runs/zero3
 
 Ray Data tokenizes one window of the data while the workers train on the previous one, so the dataset doesn't have to
 fit in memory. The log has a `tokens` line for each window.
@@ -14,9 +14,9 @@ import argparse
 import raylm
 
 parser = argparse.ArgumentParser(description="Full fine-tuning with DeepSpeed ZeRO-3.")
-parser.add_argument("--model", default="HuggingFaceTB/SmolLM2-135M-Instruct", help="Hub ID or shared folder")
-parser.add_argument("--data", default="examples/tickets.csv", help="file, folder or hf://ORG/NAME")
-parser.add_argument("--output", default="~/raylm-runs/zero3", help="a folder that all nodes share")
+parser.add_argument("--model", default="HuggingFaceTB/SmolLM2-135M-Instruct", help="Hub ID, URI or shared folder")
+parser.add_argument("--data", default="examples/tickets.csv", help="file, folder, URI or hf://ORG/NAME")
+parser.add_argument("--output", default="~/raylm-runs/zero3", help="s3:// or gs:// URI, or shared folder")
 parser.add_argument("--num-workers", type=int, default=2, help="one per GPU")
 parser.add_argument("--batch-size", type=int, default=16, help="examples per step, across all workers")
 parser.add_argument("--use-gpu", choices=["auto", "true", "false"], default="auto", help="auto: if a node has one")
