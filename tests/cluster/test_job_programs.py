@@ -1,7 +1,8 @@
-"""The README's job on a cluster like KubeRay's template: a head without CPUs, and a host for each worker."""
+"""The README's job on a cluster like KubeRay's template: a head without CPUs, two worker hosts and a bucket."""
 
 import json
 import runpy
+import shutil
 import subprocess
 from collections.abc import Callable
 from contextlib import nullcontext
@@ -19,10 +20,11 @@ from raylm.config.train import TrainConfig
 from raylm.runs.metrics import read_metrics
 from raylm.training.launch.nodes import plan_resources
 from tests.cluster.hosts import Hosts
-from tests.cluster.support import SUBMIT, share_inputs
+from tests.cluster.support import BUCKET, DOWNLOAD, STORAGE, SUBMIT
 from tests.e2e.documentation import read_commands
 from tests.support.conversations import PAIRS, WriteDataset
 from tests.support.in_process import train
+from tests.support.waiting import wait_until
 
 ROOT = Path(__file__).parents[2]
 
@@ -77,14 +79,26 @@ def test_train_and_deploy_tests_on_rows_held_out_from_the_users_data(
 
 @pytest.mark.slow
 def test_train_zero3_shards_a_model_across_two_hosts(hosts: Callable[..., Hosts], tiny_model_dir: Path) -> None:
-    """The tickets aren't on shared storage, so they reach the other hosts with the job's working directory."""
-    three = hosts(3)
-    share_inputs(three, tiny_model_dir)
-    three.start_ray(0, 3, 3)  # a worker takes two CPUs
-    program = ["python", "jobs/train_zero3.py", "--model=/mnt/model", "--output=/mnt/run", "--use-gpu=false"]
-    code, output = three.run("h1", *SUBMIT, *program, timeout_s=900)
-    assert code == 0, output
-    run = three.shared / "run"
+    """The tickets aren't in the bucket, so they reach the other hosts with the job's working directory."""
+    three = hosts(3, shared_on="")
+    for host in ("h1", "h2", "h3"):
+        shutil.copytree(tiny_model_dir, three.folder / host / "mnt/model")
+    three.start("h1", "sh", "-c", "python -m moto.server -H 10.77.0.1 -p 5000 >/dev/null 2>&1")
+    wait_until(lambda: three.run("h1", "python", "-c", BUCKET + "bucket.create()")[0] == 0, "the bucket exists")
+    three.start_ray(0, 3, 3, AWS_ENDPOINT_URL=STORAGE, HF_HOME="/mnt/cache")  # a worker takes two CPUs
+
+    def submit(*arguments: str) -> None:
+        code, output = three.run("h1", *SUBMIT, "python", *arguments, timeout_s=900)
+        assert code == 0, output
+        assert three.run("h1", "python", "-c", BUCKET + DOWNLOAD)[0] == 0
+
+    stored = three.folder / "h1/mnt/bucket"
+    submit("-m", "cluster.check", "output=s3://runs/zero3")
+    assert not stored.exists()
+
+    program = ["jobs/train_zero3.py", "--model=/mnt/model", "--output=s3://runs/zero3", "--use-gpu=false"]
+    submit(*program)
+    run = stored / "zero3"
     assert {file.stem for file in run.glob("hosts/*.json")} == {"h2", "h3"}
     assert json.loads((run / "data.json").read_text())["used"] == 340
     losses = [line["eval/loss"] for line in read_metrics(run) if "eval/loss" in line]
@@ -92,6 +106,5 @@ def test_train_zero3_shards_a_model_across_two_hosts(hosts: Callable[..., Hosts]
     assert (run / "export/model.safetensors").is_file()
 
     metrics = read_metrics(run)
-    code, output = three.run("h1", *SUBMIT, *program)  # as when KubeRay retries
-    assert code == 0, output
+    submit(*program)  # as when KubeRay retries
     assert read_metrics(run) == metrics
