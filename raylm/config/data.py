@@ -238,8 +238,9 @@ class DataConfig(BaseConfig):
     """Bytes of text per tokenization task and per cache file. Small windows use smaller pieces so that they can still
     sample many parts of a file."""
     cache: Annotated[bool | Location, Field(union_mode="left_to_right")] = True
-    """Cache tokenized rows for later epochs and runs. true uses raylm's cache on the driver node (in HF_HOME or
-    ~/.cache), a folder or URI sets the location, and false disables the cache."""
+    """Cache tokenized rows for later epochs and runs. true uses a hidden folder in `run.storage_path` if that's set, or
+    else raylm's cache on the driver node (in HF_HOME or ~/.cache). A folder or URI sets the location, and false
+    disables the cache."""
 
     @property
     def max_piece_bytes(self) -> int:

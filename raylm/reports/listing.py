@@ -120,14 +120,15 @@ def summarize_runs(folder: AnyPath, *, sort: str = "date") -> list[RunSummary]:
 
 
 def _find_runs(folder: AnyPath) -> list[AnyPath]:
-    """Returns the runs in a folder and its subfolders. Skips hidden local folders."""
+    """Returns the runs in a folder and its subfolders. Skips hidden folders, such as the cache."""
     if isinstance(folder, Path):
         folders = [path.parent for path in sorted(folder.rglob(CONFIG_FILE)) if "export" not in path.parts]
         visible = [run for run in folders if not any(part.startswith(".") for part in run.relative_to(folder).parts)]
         return [run for run in visible if (run / EVENTS_FILE).is_file()]
     if (folder / CONFIG_FILE).is_file() and (folder / EVENTS_FILE).is_file():
         return [folder]
-    return [run for name in sorted(folder.list_folders()) if name.strip(".") for run in _find_runs(folder / name)]
+    names = sorted(name for name in folder.list_folders() if name and not name.startswith("."))
+    return [run for name in names for run in _find_runs(folder / name)]
 
 
 def find_origin(model: AnyPath, folder: AnyPath) -> tuple[AnyPath, int]:

@@ -32,6 +32,7 @@ from raylm.runs.control import STOP_FILE
 from raylm.runs.events import EVENTS_FILE
 from raylm.runs.metrics import METRICS_FILE
 from raylm.runs.parents import PARENT_FOLDERS, use_links, use_originals
+from raylm.storage.cache import CACHE_FOLDER
 from raylm.storage.files import get_user_cache, write_atomically
 from raylm.storage.filesystem import format_path, get_basename, get_scheme, join_url
 from raylm.storage.locks import is_locked, lock_file
@@ -358,7 +359,7 @@ def check_run_dir(config: TrainConfig) -> RunDir:
     path = run.store
     if path.is_file():
         raise RunDirError(str(path), "is a file.", "Choose another output.")
-    names = {entry.name for entry in path.glob("*")}
+    names = {entry.name for entry in path.glob("*") if not entry.name.startswith(CACHE_FOLDER)}
     if not names:
         return run
     if MARKER not in names:

@@ -147,7 +147,8 @@ def begin_attempt(run: OpenRun, data: PreparedData, layout: Layout, resources: R
     _log_resume(job, run.resume_point, earlier, data.order)
 
     take_over(run.dir)
-    begin_run(config.restore_auto(run.resolved.requested), run.dir)
+    requested = run.resolved.requested
+    begin_run(config.restore_auto(requested).replace({"data.cache": requested.data.cache}), run.dir)
     append_attempt(run.dir.path, attempt)
     _clear_outdated_windows(job, len(data.dataset.windows))
     write_piece_list(run.dir, data.dataset)

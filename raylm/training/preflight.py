@@ -2,6 +2,7 @@
 
 import tempfile
 import uuid
+from dataclasses import replace
 from pathlib import Path
 
 from raylm.cluster.connection import check_address
@@ -38,4 +39,6 @@ def check_planned_run(config: TrainConfig) -> ResolvedRun:
         config = config.replace({"run.output": str(unused)})
     check_trackers(config.metrics)
     check_run_dir(config.replace({"run.overwrite": True}))
-    return resolve_with_tokenizer(resolve(config, needs_weights=False))
+    resolved = resolve_with_tokenizer(resolve(config, needs_weights=False))
+    # The cache stays on this machine, which may be a laptop that can't write to `storage_path`.
+    return replace(resolved, config=resolved.config.replace({"data.cache": config.data.cache}))

@@ -47,6 +47,7 @@ from raylm.runs.parents import use_links, warn_if_parent_changed
 from raylm.runs.resolve import resolve_model, resolve_models
 from raylm.runs.run_dir import RunDir, locate_run_dir, resolve_storage_uri
 from raylm.storage.absolute_paths import make_path_absolute, make_yaml_absolute
+from raylm.storage.cache import choose_cache
 from raylm.storage.filesystem import get_scheme
 from raylm.storage.remote_path import parse_path
 from raylm.trainer.callbacks.load import load_callback
@@ -106,6 +107,7 @@ def resolve(
     Raises:
         RaylmError: The settings, model or data can't be used.
     """
+    cache = choose_cache(config.data.cache, config.run.output, config.run.storage_path)
     config = make_paths_absolute(config)
     check_settings(config)
     requested = config
@@ -119,7 +121,7 @@ def resolve(
     config = _inherit_columns(config, pins)
     train = pins.open_dataset(config.data.train, "data.train", config)
     validation = pins.open_dataset(config.data.eval, "data.eval", config)
-    config = config.replace({"data.train": train.sources, "data.eval": validation.sources})
+    config = config.replace({"data.train": train.sources, "data.eval": validation.sources, "data.cache": cache})
     check_optimizer_use(config)
     for path in filter(None, (config.model.path, config.objective.teacher)):
         locate_model(path, needs_weights=needs_weights)
@@ -209,6 +211,7 @@ def resolve_data(
     from raylm.rollouts.lengths import choose_rollout_lengths
 
     pins = HubPins({})
+    config = config.replace({"data.cache": choose_cache(config.data.cache, config.run.output, config.run.storage_path)})
     config = _inherit_columns(make_inputs_absolute(config), pins)
     dataset = pins.open_dataset(config.data.train, "data.train", config)
     config = config.replace({"model.revision": resolve_commit(config.model.path, config.model.revision)})

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from raylm.errors import DataError
-from raylm.storage.cache import Cache, resolve_cache_root
+from raylm.storage.cache import Cache, choose_cache, resolve_cache_root
 from raylm.storage.remote_path import AnyPath, to_location
 from tests.data.remote_support import SECRET
 from tests.data.support import at_once
@@ -110,3 +110,26 @@ def test_a_cache_that_cannot_be(
     monkeypatch.setenv("AWS_ENDPOINT_URL", "http://127.0.0.1:9")
     with pytest.raises(DataError, match="cannot be used for the cache"):
         Cache("s3://data/x", "key").create()
+
+
+@pytest.mark.parametrize(
+    ("setting", "output", "storage_path", "expected"),
+    [
+        (True, "runs/a", None, True),
+        (True, "team/a", "s3://bucket/runs/", "s3://bucket/runs/.raylm-cache"),
+        (True, "a", "/mnt/runs", f"/mnt/runs/.raylm-cache-{os.getuid()}"),
+        (
+            True,
+            "s3://bucket/runs/a/?endpoint_override=h:1",
+            None,
+            "s3://bucket/runs/.raylm-cache?endpoint_override=h:1",
+        ),
+        (True, "gs://bucket", None, "gs://bucket/.raylm-cache"),
+        (False, "s3://bucket/a", None, False),
+        ("/fast", "a", "s3://bucket", "/fast"),
+    ],
+)
+def test_the_default_cache_follows_the_storage(
+    setting: bool | str, output: str, storage_path: str | None, expected: bool | str
+) -> None:
+    assert choose_cache(setting, output, storage_path) == expected
