@@ -10,7 +10,7 @@ from pydantic import TypeAdapter, ValidationError
 
 from raylm.config.evaluation import EvaluateConfig
 from raylm.data.duplicates.search import DuplicateExample
-from raylm.errors import DataError, RaylmError
+from raylm.errors import DataError
 from raylm.evaluation.duplicates import DuplicateReport
 from raylm.evaluation.report import (
     TaskResult,
@@ -118,7 +118,7 @@ def add_evaluation_to_run(
         is_overwritten = read_start_time(run) != model.ancestors[0].started
         if (is_own_folder or not has_users_rows) and not is_overwritten:
             update_run_report(model.run, evaluation)
-    except (RaylmError, OSError, ValueError) as error:
+    except Exception as error:  # the run's report is optional, so not even a bug in it may cost the verdict
         logger.warning("The results couldn't be added to the run's own report: %s", error)
 
 

@@ -8,8 +8,6 @@ import logging
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 
-import numpy as np
-
 from raylm.config.evaluation import PeriodicEvaluationConfig
 from raylm.data.dataset import Use, open_dataset
 from raylm.data.detection.resolve import SourceFile
@@ -17,11 +15,11 @@ from raylm.data.duplicates.search import DuplicateSearch, NearDuplicates, open_t
 from raylm.data.duplicates.texts import ComparedRow, RowText, join_user_messages, read_compared_row
 from raylm.data.tokenization.source import TokenizerSource
 from raylm.data.tokenization.table import make_row_keys
-from raylm.errors import DataError, RaylmError, RunDirError
+from raylm.errors import DataError, RaylmError, RunDirError, first_line
 from raylm.evaluation.harness import read_task
 from raylm.evaluation.tasks import Question, SourceRow, load_tasks, read_source_rows
 from raylm.models.resolved import Ancestor
-from raylm.runs.row_log import Stage, list_row_files, list_stages, read_trained_rows
+from raylm.runs.row_log import Stage, list_row_files, list_stages, stream_trained_rows
 from raylm.runs.run_dir import RunDir
 from raylm.runs.storage import open_existing_run
 from raylm.runs.untrusted import check_locations
@@ -90,8 +88,9 @@ def search_training_rows(
             return _search_run(run, tasks, address)
     except RaylmError as error:
         return dict.fromkeys(tasks, NearDuplicates.from_error(error))
-    except OSError as error:
-        return dict.fromkeys(tasks, NearDuplicates(problem=f"{error}."))
+    except Exception as error:  # the scores are already computed, so no failure here may cost their verdict
+        logger.warning("The search for near duplicates failed: %r", error)
+        return dict.fromkeys(tasks, NearDuplicates(problem=f"{first_line(error)}."))
 
 
 def _search_run(run: RunDir, tasks: Mapping[str, EvaluatedRows], address: str | None) -> dict[str, NearDuplicates]:
@@ -108,14 +107,17 @@ def _search_run(run: RunDir, tasks: Mapping[str, EvaluatedRows], address: str | 
         logger.info("%s: searching its training rows for near duplicates", run.store)
         # The records of online training name rollouts, so all its prompts count, except the held-out ones.
         if not config.objective.is_online:
-            texts.restrict(_read_trained_keys(run))
+            chunks = (records["row"] for records in stream_trained_rows(run))
+            texts.restrict(make_row_keys(rows["file"], rows["index"]) for rows in chunks)
+            if not texts.pieces:
+                raise RunDirError(str(run.store), "has no record of its rows.")
         elif config.data.eval_ratio:
             sources = run.read_config().data.eval
             check_locations(run.store, sources)
             held_out = open_dataset(sources, Use.TASK, "the run's held-out rows").files
             texts.exclude(convert_rows(read_source_rows(held_out, None), held_out, config.data.role_map).rows)
         search = DuplicateSearch(texts, [task.rows for task in tasks.values() if task.has_template])
-        return {name: search.find(task.rows) for name, task in tasks.items()}
+        return search.find({name: task.rows for name, task in tasks.items()})
 
 
 def _list_complete_stages(run: RunDir) -> list[Stage]:
@@ -137,10 +139,3 @@ def _check_unchanged(
                 raise DataError(dataset.path, "has changed since the run.")
     if len(list_row_files(run)) != num_files:
         raise DataError("data.train", "had different files during the run.")
-
-
-def _read_trained_keys(run: RunDir) -> np.ndarray:
-    rows = read_trained_rows(run)["row"]
-    if not len(rows):
-        raise RunDirError(str(run.store), "has no record of its rows.")
-    return np.unique(make_row_keys(rows["file"], rows["index"]))

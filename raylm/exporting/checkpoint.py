@@ -22,7 +22,7 @@ from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.config.trainer import ExportConfig
 from raylm.data.templates.resolve import AUTO, find_end_tokens, load_chat_template
-from raylm.errors import CheckpointError, ModelError, RaylmError
+from raylm.errors import CheckpointError, ModelError
 from raylm.exporting.read_back import (
     TrainedModel,
     export_and_read_back,
@@ -164,7 +164,7 @@ def export_run(
     if not output:
         try:
             update_run_report(run.uri or str(run.path))
-        except (RaylmError, OSError, ValueError) as error:
+        except Exception as error:  # the report is optional, so not even a bug in it may fail the export
             logger.warning("The model was exported, but the run's report couldn't be updated: %s", error)
     return result
 

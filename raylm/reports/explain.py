@@ -127,7 +127,7 @@ def _explain_rows(
         chosen = records[records["step"] == step]
         chosen = sort_by_loss(chosen)[:count]
     else:
-        outliers = find_outlier_rows(records, count)
+        outliers = find_outlier_rows(run, count)
         chosen = np.array([outlier.record for outlier in outliers])
         copies = [outlier.copies for outlier in outliers]
     spans_by_row = _read_spans(config, paths, chosen["row"])

@@ -31,7 +31,7 @@ from raylm.runs.checkpoints.layout import list_checkpoints, read_meta, select_be
 from raylm.runs.environment import read_hosts
 from raylm.runs.events import Phase, read_events
 from raylm.runs.metrics import read_metrics
-from raylm.runs.row_log import find_outlier_rows, format_row_names, read_trained_rows
+from raylm.runs.row_log import find_outlier_rows, format_row_names
 from raylm.runs.run_dir import (
     CONFIG_FILE,
     EVAL_SUMMARY_FILE,
@@ -193,10 +193,7 @@ def _tabulate_checkpoints(run: RunDir) -> list[dict[str, Any]]:
 
 def _tabulate_outliers(run: RunDir) -> list[dict[str, JsonValue]]:
     """Returns the rows that have raised the loss most."""
-    records = read_trained_rows(run)
-    if not len(records):
-        return []
-    outliers = find_outlier_rows(records, NUM_OUTLIERS)
+    outliers = find_outlier_rows(run, NUM_OUTLIERS)
     names = format_row_names(run, np.array([outlier.record["row"] for outlier in outliers], ROW_ORIGIN))
     return [
         {

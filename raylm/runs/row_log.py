@@ -6,7 +6,8 @@ to files by their number in that attempt (attempts.py).
 """
 
 import math
-from collections.abc import Sequence
+import tempfile
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
@@ -21,6 +22,8 @@ TRAINED = np.dtype([("step", "<u4"), ("row", ROW_ORIGIN), ("loss", "<f4")])
 """A row in a step (from 1). loss: the mean over its labels, or the pair's loss, in nats."""
 _NEARBY_ROWS = 15
 """A row is compared with its step, and with enough steps on each side to hold this many rows."""
+_CHUNK_ROWS = 2**18
+"""About how many records are in memory at a time."""
 
 
 class OutlierRow(NamedTuple):
@@ -30,6 +33,8 @@ class OutlierRow(NamedTuple):
     """Its first record, or the first one whose loss was not finite."""
     copies: int
     """Number of rows with the same tokens."""
+    excess: float
+    """How far their losses were above the nearby steps' losses, in total and without a unit."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,20 +67,27 @@ def list_stages(run: RunDir) -> list[Stage]:
 
 def read_trained_rows(run: RunDir) -> np.ndarray:
     """Returns every step's rows, (rows,) TRAINED, sorted by step and row. File numbers index `list_row_files`."""
+    return _sort_by_step(np.concatenate([np.zeros(0, TRAINED), *stream_trained_rows(run)]))
+
+
+def stream_trained_rows(run: RunDir) -> Iterator[np.ndarray]:
+    """Yields the records of `read_trained_rows` in chunks, unsorted."""
     stages = list_stages(run)
     _, numbers = _number_files(stages)
-    parts = [np.zeros(0, TRAINED)]
     for stage in stages:
         is_online = stage.attempt.is_online  # the record then names a row of its step's rollouts
         for file in sorted(stage.folder.iterdir()):
-            content = file.read_bytes()  # a kill can leave an incomplete record
-            records = np.frombuffer(content[: len(content) // TRAINED.itemsize * TRAINED.itemsize], TRAINED)
-            records = records.copy() if stage.last_step is None else records[records["step"] <= stage.last_step]
-            if len(records) and not is_online:
-                records["row"]["file"] = np.array(numbers[stage.attempt.number])[records["row"]["file"]]
-            parts.append(records)
-    records = np.concatenate(parts)
-    # Ranks' records arrive in any order.
+            for offset in range(0, file.stat().st_size, _CHUNK_ROWS * TRAINED.itemsize):
+                records = np.fromfile(file, TRAINED, _CHUNK_ROWS, offset=offset)  # skips a record that a kill cut short
+                if stage.last_step is not None:
+                    records = records[records["step"] <= stage.last_step]
+                if len(records) and not is_online:
+                    records["row"]["file"] = np.array(numbers[stage.attempt.number])[records["row"]["file"]]
+                yield records
+
+
+def _sort_by_step(records: np.ndarray) -> np.ndarray:
+    """Ranks' records arrive in any order."""
     return records[np.lexsort((records["row"]["index"], records["row"]["file"], records["step"]))]
 
 
@@ -103,45 +115,60 @@ def sort_by_loss(records: np.ndarray) -> np.ndarray:
     return records[np.argsort(-np.nan_to_num(records["loss"], nan=np.inf, posinf=np.inf), kind="stable")]
 
 
-def find_outlier_rows(records: np.ndarray, count: int = 10) -> list[OutlierRow]:
+def find_outlier_rows(run: RunDir, count: int = 10) -> list[OutlierRow]:
     """Returns the rows that raised the loss the most, relative to the rows trained around the same time. Duplicates
-    count together, because a frequent bad row is quickly memorized and then has a low loss.
-
-    Args:
-        records: See `read_trained_rows`.
-    """
-    if not len(records):
-        return []
-    is_finite = np.isfinite(records["loss"])
-    excess = np.full(len(records), np.inf)
-    if is_finite.any():
-        excess[is_finite] = _measure_excess(records["step"][is_finite], records["loss"][is_finite])
-    _, first, content = np.unique(records["row"]["digest"], return_index=True, return_inverse=True)
-    sums = np.bincount(content, excess)
+    count together, because a frequent bad row is quickly memorized and then has a low loss."""
+    steps, typical, mean_loss = _find_typical_losses(run)
     outliers = []
-    for number in np.argsort(-sums)[:count]:
-        copies = len(np.unique(records["row"][content == number]))
-        diverged = np.flatnonzero((content == number) & ~is_finite)
-        record = records[diverged[0] if len(diverged) else first[number]]
-        outliers.append(OutlierRow(record, copies))
-    return outliers
+    for records in _regroup(run, lambda records: records["row"]["digest"]):
+        expected = np.interp(records["step"], steps, typical) if len(steps) else 0
+        # High losses vary more. The run's mean keeps the noise around a loss of nearly 0 from counting.
+        excess = np.maximum(records["loss"] - expected, 0) / (np.abs(expected) + (mean_loss or 1))
+        _, content = np.unique(records["row"]["digest"], return_inverse=True)
+        sums = np.bincount(content, np.where(np.isfinite(records["loss"]), excess, np.inf))
+        for number in np.argsort(-sums, kind="stable")[:count]:
+            own = _sort_by_step(records[content == number])
+            first = own[np.argmin(np.isfinite(own["loss"]))].copy()
+            outliers.append(OutlierRow(first, len(np.unique(own["row"])), sums[number]))
+    return sorted(outliers, key=lambda outlier: (-outlier.excess, outlier.record["row"]["digest"]))[:count]
 
 
-def _measure_excess(steps: np.ndarray, losses: np.ndarray) -> np.ndarray:
-    """Returns (rows,) how far each loss is above the median of nearby steps, which a few bad rows can't raise."""
+def _find_typical_losses(run: RunDir) -> tuple[np.ndarray, np.ndarray, float]:
+    """Returns the steps with a finite loss, the median around each, which a few bad rows can't raise, and the mean size
+    of all finite losses."""
     import pandas as pd
 
-    by_step = pd.Series(losses, dtype=float).groupby(steps)
-    medians = by_step.median()
-    reach = math.ceil(_NEARBY_ROWS * len(medians) / len(losses))
+    parts = []
+    num_rows = 0
+    total = 0.0
+    for records in _regroup(run, lambda records: records["step"]):
+        finite = records[np.isfinite(records["loss"])]
+        parts.append(pd.Series(finite["loss"], dtype=float).groupby(finite["step"]).median())
+        num_rows += len(finite)
+        total += np.abs(finite["loss"]).sum(dtype=float)
+    if not num_rows:
+        return np.zeros(0), np.zeros(0), 0.0
+    medians = pd.concat(parts).sort_index()
+    reach = math.ceil(_NEARBY_ROWS * len(medians) / num_rows)
     typical = medians.rolling(2 * reach + 1, center=True, min_periods=1).median()
     for position in range(min(reach, len(medians))):  # the loss falls fastest here, so the window must stay centered
         typical.iloc[position] = medians.iloc[: max(2 * position + 1, 2)].median()
-    expected = typical.to_numpy()[by_step.ngroup()]
-    # High losses vary more. The run's mean keeps the noise around a loss of nearly 0 from counting.
-    scale = np.abs(expected) + (np.abs(losses).mean() or 1)
-    excess: np.ndarray = np.maximum(losses - expected, 0) / scale
-    return excess
+    return typical.index.to_numpy(), typical.to_numpy(), total / num_rows
+
+
+def _regroup(run: RunDir, get_keys: Callable[[np.ndarray], np.ndarray]) -> Iterator[np.ndarray]:
+    """Yields all records in chunks, keeping records with the same key together. They go through temporary files."""
+    import pandas as pd
+
+    num_chunks = 1 + sum(file.stat().st_size for file in run.rows.glob("*/*")) // (_CHUNK_ROWS * TRAINED.itemsize)
+    with tempfile.TemporaryDirectory(prefix="raylm-rows-") as folder:
+        for records in stream_trained_rows(run):
+            numbers = get_keys(records) % num_chunks
+            for number, positions in pd.Series(numbers).groupby(numbers).indices.items():
+                with Path(folder, str(number)).open("ab") as file:
+                    file.write(records.take(positions).tobytes())
+        for path in Path(folder).iterdir():
+            yield np.fromfile(path, TRAINED)
 
 
 def format_row_names(run: RunDir, rows: np.ndarray) -> list[str]:

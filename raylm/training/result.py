@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 from raylm.config.train import TrainConfig
+from raylm.errors import first_line
 from raylm.models.files.download import MODEL_CONFIGS
 from raylm.models.files.export_record import RECORD_FILE, read_record
 from raylm.models.files.folder import has_score_head, read_json
@@ -63,7 +64,7 @@ class TrainResult(ReadableResult):
     seconds: dict[str, float] = field(default_factory=dict)
     """Wall time of each phase in events.jsonl."""
     report: str = ""
-    """Path or URI of report.html."""
+    """Path or URI of report.html. Empty if it couldn't be written."""
     exported_step: int | None = None
     """Step of the exported model: the last step, or the best by `checkpoint.metric`."""
     kept_ratio: float | None = None
@@ -102,7 +103,8 @@ class TrainResult(ReadableResult):
             reasons = ", ".join(f"{reason} {count}" for reason, count in rejected.items())
             file = f"{format_path(folder)}/rejected.jsonl"
             rows.append(("rejected rows", f"{sum(rejected.values())} ({reasons}), listed in {file}"))
-        rows.append(("report", shorten_paths(format_path(self.report))))
+        if self.report:
+            rows.append(("report", shorten_paths(format_path(self.report))))
         if self.export_dir:
             rows.append(("model", shorten_paths(hide_secrets(self.export_dir))))
             if self.exported_step != self.steps:
@@ -143,7 +145,10 @@ class TrainResult(ReadableResult):
 def report_run(run: RunDir, result: WorkerResult, exported: "ExportResult | None") -> TrainResult:
     """Writes the last event and report.html, and returns the run's result."""
     write_end_event(run, result, model=format_path(exported.export_dir) if exported else None)
-    write_run_report(run.path, uri=run.uri)
+    try:
+        write_run_report(run.path, uri=run.uri)
+    except Exception as error:  # the report is optional, so not even a bug in it may fail a finished run
+        logger.warning("The run's report couldn't be written: %s", first_line(error))
     return retry(_read_result, run)
 
 
@@ -170,9 +175,9 @@ def read_end_event(run: RunDir) -> AttemptEnd | None:
 
 
 def has_all_results(config: TrainConfig, run: RunDir) -> bool:
-    """Returns whether a run's latest attempt has ended, and its report, model and adapter are still there."""
+    """Returns whether a run's latest attempt has ended, and its model and adapter are still there."""
     end = read_end_event(run)
-    if end is None or not (run.path / _REPORT_FILE).is_file():
+    if end is None:
         return False
     if not config.export.enabled:
         return True
@@ -212,7 +217,7 @@ def _read_result(run: RunDir) -> TrainResult:
         metrics=read_latest_metrics(run.path),
         data=json.loads((run.path / SUMMARY_FILE).read_text()),
         seconds=sum_phase_seconds(read_events(run.path), lines),
-        report=to_location(run.store / _REPORT_FILE),
+        report=to_location(run.store / _REPORT_FILE) if (run.path / _REPORT_FILE).is_file() else "",
         exported_step=exported_step,
         best_step=best.step if best and checkpoints[-1].score is not None else None,
         kept_ratio=record.kept_ratio if record else None,

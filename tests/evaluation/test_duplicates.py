@@ -98,7 +98,7 @@ def test_only_a_copy_of_a_whole_row_counts_as_trained_on(tmp_path: Path) -> None
     config = DataConfig(train=str(train), eval=str(write_rows(tmp_path / "eval.jsonl", rows)), cache=False)
     files = list_files(config.eval)
     with open_texts(open_train(config, "none")) as texts:
-        found = DuplicateSearch(texts).find(convert_rows(read_source_rows(files, None), files, {}).rows)
+        found = DuplicateSearch(texts).find({"a": convert_rows(read_source_rows(files, None), files, {}).rows})["a"]
     assert (found.ids, found.exact_ids) == ([0, 1, 2], [0])
 
 
@@ -112,7 +112,7 @@ def test_the_near_duplicates_of_both_models_count(tmp_path: Path) -> None:
 
 
 def test_a_run_is_evaluated_without_the_held_out_rows_that_repeat_its_training_rows(
-    ray_cluster: Any, tiny_model_dir: Path, tmp_path: Path
+    ray_cluster: Any, tiny_model_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Rows 2n and 2n + 1 are near duplicates below 40."""
     writer = Writer()
@@ -144,6 +144,11 @@ def test_a_run_is_evaluated_without_the_held_out_rows_that_repeat_its_training_r
     write_rows(file, [chat(prompt, "no") for prompt in prompts])
     assert raylm.evaluate(config).near_duplicates == result.near_duplicates, "the stored search is still valid"
     Path(result.folders["mine"], DUPLICATES_FILE).unlink()
+    with monkeypatch.context() as patch:
+        patch.setattr("raylm.evaluation.training_rows.open_texts", Mock(side_effect=MemoryError))
+        patch.setattr("raylm.reports.run_report.find_outlier_rows", Mock(side_effect=MemoryError))
+        failed = raylm.evaluate(config)
+    assert (failed.verdict, failed.near_duplicates.rows["held-out"]["mine"].problem) == (result.verdict, "MemoryError.")
     sentence = f"held-out: not checked for near duplicates of a training row of mine: {file}: "
     assert f"{sentence}has changed since the run." in str(raylm.evaluate(config))
     file.unlink()
@@ -177,4 +182,4 @@ def test_held_out_prompts_do_not_count_as_trained(tmp_path: Path) -> None:
     rows = convert_rows(read_source_rows(files, None), files, {}).rows
     with open_texts(FileDataset(tuple(files), data)) as texts:
         texts.exclude(rows[:2])
-        assert DuplicateSearch(texts, []).find(rows).exact_ids == [2, 3]
+        assert DuplicateSearch(texts, []).find({"a": rows})["a"].exact_ids == [2, 3]

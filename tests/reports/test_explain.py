@@ -9,7 +9,6 @@ from collections import Counter
 from pathlib import Path
 from typing import Any
 
-import numpy as np
 import pytest
 import torch
 from starlette.testclient import TestClient
@@ -21,7 +20,7 @@ from raylm.config.ui import UiConfig
 from raylm.data.inspection.preview import preview_rows
 from raylm.data.tokenization.source import TokenizerSource
 from raylm.errors import DataError, RunDirError, TrainingError
-from raylm.runs.row_log import find_outlier_rows, read_trained_rows
+from raylm.runs.row_log import read_trained_rows
 from raylm.runs.run_dir import RunDir
 from raylm.training.callbacks import Callback
 from raylm.ui.app import create_app
@@ -213,7 +212,3 @@ def test_a_changed_row_with_a_label_is_not_shown_as_trained(tiny_model_dir: Path
     texts = {row.row: row.text for row in raylm.explain(tmp_path / "run", step=1)}
     assert texts.pop("rows.jsonl:2") == "(the file has changed since this row was trained on)"
     assert all("⟦yes" in text for text in texts.values())
-
-
-def test_a_run_without_rows_has_no_outliers() -> None:
-    assert find_outlier_rows(np.zeros(0)) == []

@@ -13,7 +13,11 @@ from safetensors.torch import load
 from torch import Tensor
 
 import raylm
+from raylm.data.duplicates.texts import ComparedRow, RowText
+from raylm.data.streaming.piece_tokenizer import PieceTokenizer
 from raylm.errors import CheckpointError, ModelError, RunDirError
+from raylm.evaluation.training_rows import EvaluatedRows, search_training_rows
+from raylm.models.resolved import Ancestor
 from raylm.reports.listing import summarize_run
 from raylm.runs.attempts import read_attempts
 from raylm.runs.checkpoints import shard
@@ -283,6 +287,36 @@ def test_a_run_that_its_callback_ended_is_finished(train: Train, tmp_path: Path)
     for _ in range(2):
         assert train(*settings, f"training.callbacks=[{__name__}:GoodEnough]").steps == 1
     assert train(*settings).steps == 3
+
+
+def test_machines_share_the_cache_in_storage_path(train: Train, tiny_model_dir: Path, tmp_path: Path) -> None:
+    file = tmp_path / "rows.json"
+    cache = parse_path("s3://data/runs/.raylm-cache")
+    raylm.plan(model=str(tiny_model_dir), data=str(file), storage_path="s3://data/runs", num_workers=1)
+    assert not read_files(cache)
+    train("max_steps=1")
+    assert {name.partition("/")[0] for name in read_files(cache)} == {"pieces", "rows", "tokens"}
+    assert not list(tmp_path.glob("machine-0/raylm-*/data"))
+    assert "cache: true" in (parse_path(URI) / "config.yaml").read_text(), "it would follow another storage_path"
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(PieceTokenizer, "tokenize", lambda *_, **__: 1 / 0)
+        assert train("max_steps=2").steps == 2
+    delete_path(cache)
+    assert raylm.explain(URI, step=1)
+    task = EvaluatedRows([ComparedRow(0, "", RowText("Hello"))])
+    assert not search_training_rows(Ancestor(URI, started=0), {"a": task}, None)["a"].problem
+    assert not read_files(cache), "a stranger's run would get copies of the files that it names"
+
+
+def test_a_failed_report_does_not_cost_the_model(
+    train: Train, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr("raylm.reports.run_report.find_outlier_rows", lambda *_: 1 / 0)
+    result = train("max_steps=1")
+    assert (result.export_dir, result.report) == (f"{URI}/export", "")
+    assert "division by zero" in caplog.text
+    assert train("max_steps=1") == result
+    assert len(read_attempts(parse_path(URI))) == 1
 
 
 def test_a_prefix_with_other_files_is_never_overwritten(train: Train) -> None:

@@ -1,11 +1,12 @@
 """Computes MinHash signatures for dataset rows, either in this process or with Ray Data.
 
-Only the signatures stay in memory. A row's text is reread when needed.
+Only the signatures stay in memory, or just a summary of each piece's. A row's text is reread when needed.
 """
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from itertools import chain, compress, groupby
+from itertools import chain, groupby
+from typing import TypeVar
 
 import numpy as np
 import pyarrow as pa
@@ -25,6 +26,8 @@ _SAMPLE_PIECES = 16
 """Number of pieces of a dataset from which its sample is drawn."""
 _PIECES_WITHOUT_RAY = 16
 """Number of pieces whose signatures take less time than the start of Ray."""
+
+T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,7 +60,8 @@ class DatasetTexts:
         self._source = source
         self.files = source.files
         self.pieces = source.list_pieces()
-        self._keys: np.ndarray | None = None
+        self._selected: dict[DataPiece, int] | None = None
+        """Piece -> a bit for each of its rows, counted from `first_index`."""
         self._excluded = np.zeros(0, np.uint64)
 
     def digest_source(self, source: int) -> str:
@@ -68,12 +72,18 @@ class DatasetTexts:
         """From now on, signs no row that has the same text as one of these."""
         self._excluded = np.array([digest for row in rows for digest in row.text.digests], np.uint64)
 
-    def restrict(self, keys: np.ndarray) -> None:
-        """From now on, signs only the rows with these ascending keys, and reads only the pieces that contain them."""
+    def restrict(self, chunks: Iterable[np.ndarray]) -> None:
+        """From now on, signs only the rows whose keys are in a chunk, and reads only the pieces that contain them."""
         starts = make_row_keys([piece.file for piece in self.pieces], [piece.first_index for piece in self.pieces])
-        counts = np.diff(np.searchsorted(keys, starts), append=len(keys))
-        self.pieces = list(compress(self.pieces, counts))
-        self._keys = keys
+        selected: dict[DataPiece, int] = {}
+        for keys in map(np.sort, chunks):
+            numbers, firsts = np.unique(np.searchsorted(starts, keys, side="right") - 1, return_index=True)
+            for number, own_keys in zip(numbers, np.split(keys, firsts)[1:], strict=True):
+                piece = self.pieces[number]
+                bits = np.packbits(np.bincount(own_keys - starts[number]) > 0, bitorder="little")
+                selected[piece] = selected.get(piece, 0) | int.from_bytes(bits.tobytes(), "little")
+        self.pieces = [piece for piece in self.pieces if piece in selected]
+        self._selected = selected
 
     def read_samples(self) -> list[list[RowText]]:
         """Returns about SAMPLE_ROWS rows of each dataset."""
@@ -102,23 +112,26 @@ class DatasetTexts:
             DataError: A file can't be read.
             ClusterError: The data is large enough to need Ray, and Ray can't be started or reached.
         """
-        rows = np.concatenate([np.zeros(0, _SIGNED), *self._sign_pieces(shared)])
-        kept = np.flatnonzero(~np.isin(rows["digest"], self._excluded))
-        digest_keys = rows["key"][kept]
-        keys, first = np.unique(digest_keys, return_index=True)
-        return SignedRows(keys, rows["signature"][kept[first]], rows["digest"][kept], digest_keys)
+        return _join_digests(np.concatenate([np.zeros(0, _SIGNED), *self._sign_pieces(shared, lambda rows: rows)]))
 
-    def _sign_pieces(self, shared: SharedText) -> Iterator[np.ndarray]:
-        """Yields the result of `_sign_piece` for each piece, in any order."""
+    def summarize_pieces(self, shared: SharedText, summarize: Callable[[SignedRows], T]) -> Iterator[T]:
+        """Like `sign`, but yields only a summary of each piece, in any order. `summarize` may run in a Ray task."""
+        return self._sign_pieces(shared, lambda rows: summarize(_join_digests(rows)))
+
+    def _sign_pieces(self, shared: SharedText, convert: Callable[[np.ndarray], T]) -> Iterator[T]:
+        """Yields the converted result of `_sign_piece` for each piece, in any order."""
         source = self._source
-        keys = self._keys
+        selected = self._selected
+        excluded = self._excluded
 
-        def sign_piece(read: PieceContent) -> Iterator[np.ndarray]:
-            rows = parse_piece(*read)
-            if keys is not None:
-                own_keys = make_row_keys(rows["file"], rows["index"])
-                rows = rows.filter(keys.take(np.searchsorted(keys, own_keys), mode="clip") == own_keys)
-            yield _sign_piece(read.piece, rows, source.files[read.piece.file], source.config.role_map, shared)
+        def sign_piece(read: PieceContent) -> Iterator[T]:
+            piece = read.piece
+            rows = _list_raw_rows(parse_piece(*read))
+            if selected is not None:
+                bits = selected[piece]
+                rows = [row for row in rows if (bits >> (row.index - piece.first_index)) & 1]
+            signed = _sign_piece(piece, rows, source.files[piece.file], source.config.role_map, shared)
+            yield convert(signed[~np.isin(signed["digest"], excluded)])
 
         if is_small(self.pieces, _PIECES_WITHOUT_RAY * source.config.piece_bytes):
             return chain.from_iterable(map(sign_piece, source.read_pieces(self.pieces)))
@@ -141,10 +154,9 @@ class DatasetTexts:
 
 
 def _sign_piece(
-    piece: DataPiece, table: pa.Table, file: SourceFile, role_map: Mapping[str, str], shared: SharedText
+    piece: DataPiece, raw_rows: list[RawRow], file: SourceFile, role_map: Mapping[str, str], shared: SharedText
 ) -> np.ndarray:
-    """Computes signatures for a piece's RAW_SCHEMA table, and returns a _SIGNED entry for each digest."""
-    raw_rows = _list_raw_rows(table)
+    """Computes signatures for a piece's rows, and returns a _SIGNED entry for each digest."""
     texts = {raw.index: text for raw in raw_rows if (text := read_row_text(raw, file, role_map))}
     rows = np.empty(len(texts), _SIGNED)
     rows["key"] = make_row_keys([piece.file], list(texts))
@@ -153,6 +165,12 @@ def _sign_piece(
     rows = np.repeat(rows, list(map(len, digests)))
     rows["digest"] = np.fromiter(chain.from_iterable(digests), np.uint64)
     return rows
+
+
+def _join_digests(entries: np.ndarray) -> SignedRows:
+    """Returns the rows that some _SIGNED entries belong to."""
+    keys, first = np.unique(entries["key"], return_index=True)
+    return SignedRows(keys, entries["signature"][first], entries["digest"].copy(), entries["key"].copy())
 
 
 def _list_raw_rows(table: pa.Table) -> list[RawRow]:

@@ -65,6 +65,11 @@ def find_matches(signatures: np.ndarray, originals: np.ndarray | None = None) ->
     return matches
 
 
+def find_first_bands(signatures: np.ndarray, originals: np.ndarray) -> np.ndarray:
+    """Returns the first band that each row shares with its original. `find_matches` prefers the lowest."""
+    return np.asarray(np.argmax(signatures.view(np.uint32) == originals.view(np.uint32), axis=1))
+
+
 def _sort_band(band: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
     """Returns the sorted values of a band, and their rows. This is many times faster than a stable `argsort`."""
     packed = np.sort((band.astype(np.uint64) << _INDEX_BITS) | np.arange(len(band), dtype=np.uint64))

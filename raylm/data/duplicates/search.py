@@ -1,9 +1,15 @@
-"""Finds near duplicates within the training data, and between it and evaluation rows or task questions."""
+"""Finds near duplicates within the training data, and between it and evaluation rows or task questions.
+
+A search for evaluation rows sends their signatures to each piece of the training data and gets only the matches back,
+so its memory doesn't grow with that data. A search within the training data needs all its signatures at once.
+"""
 
 import tempfile
-from collections.abc import Iterable, Iterator, Sequence
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import chain
 from pathlib import Path
 
@@ -12,7 +18,7 @@ import numpy as np
 from raylm.cluster.connection import connect_when_needed
 from raylm.data.dataset import FileDataset
 from raylm.data.duplicates.datasets import DatasetTexts, SignedRows
-from raylm.data.duplicates.minhash import NO_MATCH, compute_signatures, find_matches
+from raylm.data.duplicates.minhash import NO_MATCH, compute_signatures, find_first_bands, find_matches
 from raylm.data.duplicates.texts import ComparedRow
 from raylm.data.duplicates.words import RowHashes, find_frequent, find_shared_text, remove_shared_start
 from raylm.data.streaming.index import PieceSource
@@ -74,11 +80,25 @@ def describe_count(count: int | None, num_rows: int, original: str, problem: str
     return f"{count:,} of {format_count(num_rows, 'row')} nearly {verb} {original}"
 
 
+@dataclass(frozen=True, slots=True)
+class _Overlap:
+    """What some training rows have in common with the rows that are searched for.
+
+    Attributes:
+        originals: Index of a searched row -> the first band that it shares with its original, and that row's key.
+        digests: The searched digests, once for each time that they occur.
+    """
+
+    num_rows: int
+    originals: dict[int, tuple[int, int]]
+    digests: list[int]
+
+
 class DuplicateSearch:
-    """Holds the signatures of all training rows. Methods raise DataError if a file has changed."""
+    """Compares rows with the training rows. Methods raise DataError if a file has changed."""
 
     def __init__(self, texts: DatasetTexts, tasks: Iterable[Sequence[ComparedRow]] = ()) -> None:
-        """Reads all rows.
+        """Reads a sample of the rows.
 
         Args:
             tasks: The questions of the tasks that will be searched for. The text of their templates is not compared.
@@ -91,40 +111,46 @@ class DuplicateSearch:
         self._texts = texts
         self._kinds = {text.is_tokens for sample in samples for text in sample}
         self._shared = find_shared_text(samples, ([row.text for row in rows] for rows in tasks))
-        self._signed = texts.sign(self._shared)
 
-    def find_within(self, keys: np.ndarray | None = None) -> NearDuplicates:
-        """Returns the rows that nearly repeat an earlier row. Their ids are their keys (datasets.py).
+    def sign(self) -> SignedRows:
+        """Returns the signatures of all training rows."""
+        return self._texts.sign(self._shared)
 
-        Args:
-            keys: The rows that are compared. Default: all.
-        """
-        signed = self._select(keys)
+    def find_within(self, signed: SignedRows) -> NearDuplicates:
+        """Returns the rows that nearly repeat an earlier row. Their ids are their keys (datasets.py)."""
         matches = find_matches(signed.signatures)
         duplicates = np.flatnonzero(matches != NO_MATCH)
         shown = _choose_examples(matches)
         examples = self._build_examples(self._texts.read_rows(signed.keys[shown]), signed.keys[matches[shown]])
         return NearDuplicates(len(matches), signed.keys[duplicates].tolist(), examples)
 
-    def find(self, rows: Sequence[ComparedRow], keys: np.ndarray | None = None) -> NearDuplicates:
-        """Returns the `rows` that nearly repeat a training row. Pass `keys` to search only some training rows."""
+    def find(
+        self, tasks: Mapping[str, Sequence[ComparedRow]], signed: SignedRows | None = None
+    ) -> dict[str, NearDuplicates]:
+        """Returns each task's rows that nearly repeat a row in `signed`, or by default any training row."""
+        rows = list(chain.from_iterable(tasks.values()))
+        batches = (rows[start : start + BATCH_ROWS] for start in range(0, len(rows), BATCH_ROWS))
+        signatures = [compute_signatures([row.text for row in batch], self._shared) for batch in batches]
+        by_row = [row.text.digests for row in rows]
+        digests = RowHashes(np.fromiter(chain.from_iterable(by_row), np.uint64), np.fromiter(map(len, by_row), int))
+        overlaps: Iterable[_Overlap] = ()
+        if rows:
+            compare = partial(_find_overlap, np.concatenate(signatures), digests.values)
+            overlaps = [compare(signed)] if signed else self._texts.summarize_pieces(self._shared, compare)
+        ends = np.cumsum([len(rows) for rows in tasks.values()], dtype=int)
+        originals, is_exact = (np.split(values, ends) for values in _merge_overlaps(overlaps, digests))
+        return dict(zip(tasks, map(self._describe, tasks.values(), originals, is_exact), strict=True))
+
+    def _describe(self, rows: Sequence[ComparedRow], originals: np.ndarray, is_exact: np.ndarray) -> NearDuplicates:
         if not rows or not self._kinds:
             return NearDuplicates(problem="there are no rows to compare.")
         if not {row.text.is_tokens for row in rows} <= self._kinds:
             return NearDuplicates(problem="rows of token ids cannot be compared with rows of text.")
-        signed = self._select(keys)
-        batches = (rows[start : start + BATCH_ROWS] for start in range(0, len(rows), BATCH_ROWS))
-        signatures = [compute_signatures([row.text for row in batch], self._shared) for batch in batches]
-        matches = find_matches(np.concatenate(signatures), signed.signatures)
-        shown = _choose_examples(matches)
-        examples = self._build_examples([rows[index] for index in shown], signed.keys[matches[shown]])
+        shown = _choose_examples(originals)
+        examples = self._build_examples([rows[index] for index in shown], originals[shown])
         ids = np.array([row.id for row in rows])
-        is_exact = _find_trained(rows, signed)
-        is_near = is_exact | (matches != NO_MATCH)
+        is_near = is_exact | (originals != NO_MATCH)
         return NearDuplicates(len(rows), ids[is_near].tolist(), examples, exact_ids=ids[is_exact].tolist())
-
-    def _select(self, keys: np.ndarray | None) -> SignedRows:
-        return self._signed if keys is None else self._signed.select(keys)
 
     def _build_examples(self, rows: Sequence[ComparedRow], original_keys: np.ndarray) -> list[DuplicateExample]:
         by_key = {row.id: row for row in self._texts.read_rows(original_keys)}
@@ -158,13 +184,31 @@ def open_texts(dataset: FileDataset, *, address: str | None = None) -> Iterator[
         yield DatasetTexts(PieceSource(dataset.files, dataset.config, Path(scratch)))
 
 
-def _find_trained(rows: Sequence[ComparedRow], signed: SignedRows) -> np.ndarray:
-    """Returns (rows,) bool: whether all of a row was trained on, or any block that isn't boilerplate like a license."""
-    by_row = [row.text.digests for row in rows]
-    digests = RowHashes(np.fromiter(chain.from_iterable(by_row), np.uint64), np.array(list(map(len, by_row))))
-    is_trained = np.isin(digests.values, signed.digests)
-    is_boilerplate = np.isin(digests.values, find_frequent(signed.digests, len(signed.keys)))
-    return np.asarray((digests.count(~is_trained) == 0) | (digests.count(is_trained & ~is_boilerplate) > 0))
+def _find_overlap(signatures: np.ndarray, digests: np.ndarray, signed: SignedRows) -> _Overlap:
+    matches = find_matches(signatures, signed.signatures)
+    rows = np.flatnonzero(matches != NO_MATCH)
+    bands = find_first_bands(signatures[rows], signed.signatures[matches[rows]])
+    originals = zip(bands.tolist(), signed.keys[matches[rows]].tolist(), strict=True)
+    found = signed.digests[np.isin(signed.digests, digests)]
+    return _Overlap(len(signed.keys), dict(zip(rows.tolist(), originals, strict=True)), found.tolist())
+
+
+def _merge_overlaps(overlaps: Iterable[_Overlap], digests: RowHashes) -> tuple[np.ndarray, np.ndarray]:
+    """Returns two arrays of (rows,): the key of each searched row's original or NO_MATCH, and whether all of the row
+    was trained on, or any block that isn't boilerplate like a license."""
+    num_trained = 0
+    originals: dict[int, tuple[int, int]] = {}
+    occurrences = Counter[int]()
+    for overlap in overlaps:
+        num_trained += overlap.num_rows
+        occurrences.update(overlap.digests)
+        for row, original in overlap.originals.items():
+            originals[row] = min(original, originals.get(row, original))
+    keys = np.full(len(digests.counts), NO_MATCH)
+    keys[list(originals)] = [key for _, key in originals.values()]
+    counts = np.array([occurrences[digest] for digest in digests.values.tolist()])
+    is_own = (counts > 0) & ~find_frequent(counts, num_trained)
+    return keys, (digests.count(counts == 0) == 0) | (digests.count(is_own) > 0)
 
 
 def _choose_examples(matches: np.ndarray) -> np.ndarray:

@@ -136,10 +136,9 @@ def remove_shared_start(text: RowText, shared: SharedText) -> str:
     return f"…{compared[match.start() :]}"
 
 
-def find_frequent(digests: np.ndarray, num_rows: int) -> np.ndarray:
-    """Returns the digests that occur in more than a tenth of the rows."""
-    values, counts = np.unique(digests, return_counts=True)
-    return np.asarray(values[counts >= _find_min_rows(_FREQUENT, num_rows)])
+def find_frequent(counts: np.ndarray, num_rows: int) -> np.ndarray:
+    """Returns a bool for each count: whether it's more than a tenth of the rows."""
+    return counts >= _find_min_rows(_FREQUENT, num_rows)
 
 
 def draw_sample(total: int, count: int) -> list[int]:

@@ -204,19 +204,19 @@ def _count_near_duplicates(
     others = {f"task {name}": questions for name, questions in tasks.items()}
     with open_texts(dataset, address=address) as texts:
         search = DuplicateSearch(texts, [rows for rows in tasks.values() if not isinstance(rows, RaylmError)])
-        keys = None if table is None else table.row_keys
-        results = {TRAIN: search.find_within(keys)}
+        signed = search.sign() if table is None else search.sign().select(table.row_keys)
+        results = {TRAIN: search.find_within(signed)}
         if config.eval:
             others = {**_read_evaluation_rows(dataset, address), **others}
-        elif table is not None and keys is not None and config.eval_ratio:
+        elif table is not None and config.eval_ratio:
             is_held_out = select_held_out(table, config.eval_ratio)[0].find(table)
-            others = {"data.eval_ratio": texts.read_rows(keys[is_held_out]), **others}
-            keys = keys[~is_held_out]
+            others = {"data.eval_ratio": texts.read_rows(table.row_keys[is_held_out]), **others}
+            signed = signed.select(table.row_keys[~is_held_out])
         for name, rows in others.items():
             if isinstance(rows, RaylmError):
                 results[name] = NearDuplicates.from_error(rows)
             else:
-                results[name] = search.find(rows, keys)
+                results |= search.find({name: rows}, signed)
         return results
 
 

@@ -187,11 +187,11 @@ def test_trained_pages_are_recognized_in_the_other_container(
 def test_one_trained_block_marks_a_row_unless_it_is_boilerplate(tmp_path: Path) -> None:
     notice, *blocks = (make_page(number, 5000) + "\n\n" for number in range(9))
     rows, _ = write_pages(tmp_path, [notice + block for block in blocks[:6]])
-    config = DataConfig(train=rows, cache=False)
+    config = DataConfig(train=rows, cache=False, piece_bytes=2**14)  # no piece has enough copies of the notice
     texts = [notice + blocks[6], blocks[6] + blocks[0], notice, blocks[6] + blocks[7]]
     evaluated = [ComparedRow(number, "", RowText(text, is_plain_text=True)) for number, text in enumerate(texts)]
     with open_texts(open_train(config, "none")) as trained:
-        assert DuplicateSearch(trained).find(evaluated).exact_ids == [1, 2]
+        assert DuplicateSearch(trained).find({"a": evaluated})["a"].exact_ids == [1, 2]
 
 
 def test_an_invalid_byte_spoils_only_its_block(tmp_path: Path) -> None:
