@@ -106,7 +106,9 @@ class TrainConfig(BaseConfig):
         if self.run.overwrite and self.training.resume:
             raise ValueError("overwrite can't be combined with resume, which needs the old run. Set overwrite=false")
         if "://" in self.run.output:
-            raise ValueError("output is a URI. Set storage_path to the URI, and output to a name")
+            raise ValueError(
+                "output is a URI in a variable. Write it out, or set storage_path to it and output to a name"
+            )
         scheme = get_scheme(self.run.storage_path or "")
         if self.rollout and scheme:
             raise ValueError("the rollout section needs a folder that all nodes share. Set storage_path to one")

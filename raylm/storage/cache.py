@@ -7,7 +7,6 @@ no manifest, so several runs can write at once. raylm can rebuild anything in th
 import hashlib
 import logging
 import os
-import posixpath
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -15,7 +14,7 @@ from pathlib import Path
 from raylm.cluster.ray_jobs import exclude_from_uploads
 from raylm.errors import DataError
 from raylm.storage.files import get_user_cache
-from raylm.storage.filesystem import as_os_error, format_path, get_object_key, get_scheme, join_url, with_key
+from raylm.storage.filesystem import as_os_error, format_path, get_scheme, join_url
 from raylm.storage.remote_path import AnyPath, delete_path, list_names, make_folder, parse_path, write_file
 
 logger = logging.getLogger(__name__)
@@ -93,13 +92,11 @@ class Cache:
         return parse_path(self.root) / self.key
 
 
-def choose_cache(setting: bool | str, output: str, storage_path: str | None = None) -> bool | str:
-    """Returns the `data.cache` of a run or sweep: true becomes a folder in `storage_path`, or next to an `output` URI.
+def choose_cache(setting: bool | str, storage_path: str | None) -> bool | str:
+    """Returns a run's `data.cache`, where true becomes a folder in any `storage_path`.
 
     Rows are copied there, so only pass locations that the user chose to write to, and never a stored run's.
     """
-    if get_scheme(output):
-        storage_path = with_key(output, posixpath.dirname(get_object_key(output).rstrip("/")))
     if setting is not True or not storage_path:
         return setting
     if get_scheme(storage_path):

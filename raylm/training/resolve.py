@@ -107,7 +107,7 @@ def resolve(
     Raises:
         RaylmError: The settings, model or data can't be used.
     """
-    cache = choose_cache(config.data.cache, config.run.output, config.run.storage_path)
+    cache = choose_cache(config.data.cache, config.run.storage_path)
     config = make_paths_absolute(config)
     check_settings(config)
     requested = config
@@ -211,7 +211,7 @@ def resolve_data(
     from raylm.rollouts.lengths import choose_rollout_lengths
 
     pins = HubPins({})
-    config = config.replace({"data.cache": choose_cache(config.data.cache, config.run.output, config.run.storage_path)})
+    config = config.replace({"data.cache": choose_cache(config.data.cache, config.run.storage_path)})
     config = _inherit_columns(make_inputs_absolute(config), pins)
     dataset = pins.open_dataset(config.data.train, "data.train", config)
     config = config.replace({"model.revision": resolve_commit(config.model.path, config.model.revision)})

@@ -21,7 +21,7 @@ from raylm.runs.events import EVENTS_FILE
 from raylm.runs.metrics import METRICS_FILE
 from raylm.runs.run_dir import CONFIG_FILE, RunDir, locate_working_copies
 from raylm.runs.storage import restore_history
-from raylm.storage.filesystem import get_scheme, join_url
+from raylm.storage.filesystem import format_path, get_object_key, get_scheme, join_url
 from raylm.storage.locks import lock_file
 from raylm.storage.remote_path import AnyPath, RemotePath, copy_file, delete_path, list_names, retry, to_location
 from raylm.storage.urls import to_local_path
@@ -54,6 +54,8 @@ class SweepDir:
         """Returns the sweep in a folder or at a URI, which needn't exist."""
         if not get_scheme(location):
             return cls(Path(os.path.abspath(to_local_path(location))))
+        if not get_object_key(location).strip("/"):
+            raise RunDirError(format_path(location), "is a whole bucket.", "Add a name for the sweep.")
         store = RemotePath.from_url(location)
         return cls(locate_working_copies(store.parent.url) / store.name, store.url)
 

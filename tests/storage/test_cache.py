@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from raylm.config.shared import RunConfig
 from raylm.errors import DataError
 from raylm.storage.cache import Cache, choose_cache, resolve_cache_root
 from raylm.storage.remote_path import AnyPath, to_location
@@ -113,23 +114,16 @@ def test_a_cache_that_cannot_be(
 
 
 @pytest.mark.parametrize(
-    ("setting", "output", "storage_path", "expected"),
+    ("setting", "run", "expected"),
     [
-        (True, "runs/a", None, True),
-        (True, "team/a", "s3://bucket/runs/", "s3://bucket/runs/.raylm-cache"),
-        (True, "a", "/mnt/runs", f"/mnt/runs/.raylm-cache-{os.getuid()}"),
-        (
-            True,
-            "s3://bucket/runs/a/?endpoint_override=h:1",
-            None,
-            "s3://bucket/runs/.raylm-cache?endpoint_override=h:1",
-        ),
-        (True, "gs://bucket", None, "gs://bucket/.raylm-cache"),
-        (False, "s3://bucket/a", None, False),
-        ("/fast", "a", "s3://bucket", "/fast"),
+        (True, {"output": "/runs/a"}, True),
+        (True, {"storage_path": "/runs"}, f"/runs/.raylm-cache-{os.getuid()}"),
+        (True, {"storage_path": "gs://bucket"}, "gs://bucket/.raylm-cache"),
+        (True, {"output": "s3://bucket/a"}, "s3://bucket/.raylm-cache"),
+        (True, {"output": "s3://bucket/runs/a/?region=r"}, "s3://bucket/runs/.raylm-cache?region=r"),
+        (False, {"output": "s3://bucket/a"}, False),
+        ("/fast", {"storage_path": "s3://bucket"}, "/fast"),
     ],
 )
-def test_the_default_cache_follows_the_storage(
-    setting: bool | str, output: str, storage_path: str | None, expected: bool | str
-) -> None:
-    assert choose_cache(setting, output, storage_path) == expected
+def test_the_default_cache_follows_the_storage(setting: bool | str, run: dict[str, str], expected: bool | str) -> None:
+    assert choose_cache(setting, RunConfig(**run).storage_path) == expected

@@ -77,7 +77,7 @@ def test_an_occupied_uri_is_refused_or_skipped(bucket: Any, tmp_path: Path) -> N
     configs.dir.check_unused()
     make_recorder(configs).add_trial(0, {})
     bucket.put_object(Key="sweeps/sweep/notes.txt", Body=b"mine")
-    for uri in (URI, "s3://data/sweeps/sweep", "s3://data/sweeps/sweep/notes.txt"):
+    for uri in (URI, "s3://data", "s3://data/sweeps/sweep", "s3://data/sweeps/sweep/notes.txt"):
         with pytest.raises(RunDirError) as caught:
             raylm.sweep(SWEEP, output=uri)
         assert caught.value.where == uri
