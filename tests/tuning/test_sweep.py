@@ -68,7 +68,7 @@ def test_a_sweep_with_a_failing_and_a_lagging_trial_keeps_the_best_model(
 
     sweep["space"] = {RATE: {"choice": [1e-3, 3e-2, 1e-5]}}
     sweep["scheduler"] = {"name": "asha", "reduction_factor": 2, "grace_percent": 50}
-    sweep["seed"] = 5  # a scheduler shuffles the grid, and this seed keeps its order
+    sweep["base"]["run.seed"] = 5  # a scheduler shuffles the grid, and this seed keeps its order
     settings = {"training.callbacks": [FailLate()], "metrics.report_to": ["tensorboard"]}
     folder = Path(sweep["output"])
     result = raylm.sweep(sweep, settings, trials=2, resume="auto")
@@ -163,7 +163,7 @@ def test_killed_trials_resume_up_to_the_limit_and_leave_the_next_ones_exact(
                 os.kill(os.getpid(), signal.SIGKILL)
 
     sweep["space"] = {RATE: {"choice": [1e30, 2e-3, 1e-3, 1e-4]}}
-    sweep["seed"] = 9  # keeps this order
+    sweep["base"]["run.seed"] = 9  # keeps this order
     settings = {"training.callbacks": [Die()], "cluster.max_failures": 1, "scheduler": StopRepeats()}
     folder = Path(sweep["output"])
     result = raylm.sweep(sweep, settings)
