@@ -9,7 +9,8 @@ import math
 import pickle
 import resource
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import TYPE_CHECKING, Any
+from functools import lru_cache
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import pyarrow as pa
 
@@ -18,11 +19,13 @@ from raylm.errors import DataError
 from raylm.utils.log_level import choose_log_level
 
 if TYPE_CHECKING:
+    from ray import ObjectRef
     from ray.data import Dataset
 
 logger = logging.getLogger(__name__)
 
 _Row = dict[str, Any]
+T = TypeVar("T")
 
 _CPUS_PER_BACKGROUND_TASK = 8
 """One core tokenizes faster than most GPUs train, and a GPU usually comes with more than 8 cores."""
@@ -52,11 +55,11 @@ def from_values(values: Sequence[object], *, block_bytes: int | None = 1) -> "Da
 
 def as_stage(function: Callable[[Any], Iterable[object]]) -> Callable[[_Row], Iterator[_Row]]:
     """Adapts a function for `Dataset.flat_map`. Ray's dashboard shows the stage under the function's name."""
+    call = _share(function)
 
     def stage(row: _Row) -> Iterator[_Row]:
-        logger.debug("running %s", function.__name__)
         try:
-            yield from map(pack_value, function(_unpack(row)))
+            yield from map(pack_value, call(row))
         except DataError as error:
             yield pack_value(error)
 
@@ -66,16 +69,31 @@ def as_stage(function: Callable[[Any], Iterable[object]]) -> Callable[[_Row], It
 
 def as_table_stage(function: Callable[[Any], pa.Table]) -> Callable[[pa.Table], pa.Table]:
     """Adapts a function for `Dataset.map_batches`. Ray Data may join or split its tables before they're streamed."""
+    call = _share(function)
 
     def stage(block: pa.Table) -> pa.Table:
-        logger.debug("running %s", function.__name__)
         try:
-            return pa.concat_tables(function(_unpack(row)) for row in block.to_pylist())
+            return pa.concat_tables(map(call, block.to_pylist()))
         except DataError as error:
             return pa.Table.from_pylist([pack_value(error)])
 
     stage.__name__ = function.__name__
     return stage
+
+
+def _share(function: Callable[[Any], T]) -> Callable[[_Row], T]:
+    """Returns a stand-in that's quick to unpickle. Ray Data does that for every task, and the function may hold a list
+    of all files."""
+    import ray
+
+    reference = ray.put(function)
+
+    def call(row: _Row) -> T:
+        loaded = load_shared(reference)
+        logger.debug("running %s", loaded.__name__)
+        return loaded(_unpack(row))
+
+    return call
 
 
 def stream_values(dataset: "Dataset", *, name: str) -> Iterator[Any]:
@@ -138,6 +156,14 @@ def _share_cpus(cpus_per_task: int) -> int:
 
     num_cpus: float = ray.cluster_resources().get("CPU", 1)
     return math.ceil(num_cpus / cpus_per_task)
+
+
+@lru_cache(maxsize=6)  # two pipelines, each with two stages and a dataset
+def load_shared(reference: "ObjectRef[T]") -> T:
+    """Returns a value from the object store. The process keeps it, such as a dataset's tokenizer, for later tasks."""
+    import ray
+
+    return ray.get(reference)
 
 
 def pack_value(value: object) -> _Row:

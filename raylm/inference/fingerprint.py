@@ -20,6 +20,7 @@ from raylm.runs.changes import list_changes
 from raylm.runs.fingerprint import UNKNOWN, Model, fingerprint_content, fingerprint_engine_files, fingerprint_template
 from raylm.storage.filesystem import format_path
 from raylm.storage.urls import hide_secrets
+from raylm.utils.threads import map_in_threads
 
 RULES_VERSION = 10
 """Part of the fingerprint for all stored completions and scores. Bump it when the same settings start to give different
@@ -78,12 +79,11 @@ def fingerprint_inference(
     settings |= {key: Path(settings[key]).name for key in ("model", "adapter") if settings.get(key)}  # it may move
     inputs: dict[str, str] = {"prompts": _digest(prompts)} if prompts else {}
     file_versions = {}
-    for file in files:
+    for file, version in zip(files, map_in_threads(fingerprint_content, files), strict=True):
         name = format_path(file.path)
         while name in inputs:  # slices of one file
             name += "+"
         inputs[name] = _digest({**file.get_row_settings(), "path": ""})
-        version = fingerprint_content(file)
         if version == UNKNOWN:
             unknown.append(name)
         else:

@@ -6,6 +6,7 @@ to files by their number in that attempt (attempts.py).
 """
 
 import math
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -148,7 +149,8 @@ def format_row_names(run: RunDir, rows: np.ndarray) -> list[str]:
     """Returns names such as `data.jsonl:57` for a ROW array, adding the folder only if file names collide."""
     paths = list_row_files(run)
     names = [path.rpartition("/")[2] for path in paths]
-    names = [name if names.count(name) == 1 else path for name, path in zip(names, paths, strict=True)]
+    counts = Counter(names)
+    names = [name if counts[name] == 1 else path for name, path in zip(names, paths, strict=True)]
     return [f"{names[file]}:{number}" for file, number in zip(rows["file"], get_row_numbers(rows), strict=True)]
 
 

@@ -33,6 +33,7 @@ from raylm.storage.remote_path import (
     retry,
     to_location,
 )
+from raylm.utils.threads import map_in_threads
 
 logger = logging.getLogger(__name__)
 
@@ -80,11 +81,10 @@ def restore_history(run: RunDir, names: Collection[str] = HISTORY_NAMES) -> None
         return
     delete_path(run.path / _VERSIONS_FILE)  # so a leftover worker can't upload a half-restored copy
     clear_working_copy(run)
-    for name in store.list_sizes():
-        parts = name.split("/")
-        if parts[0] in names and ".." not in parts:
-            (run.path / name).parent.mkdir(parents=True, exist_ok=True)
-            (run.path / name).write_bytes((store / name).read_bytes())
+    wanted = [name for name in store.list_sizes() if name.partition("/")[0] in names and ".." not in name.split("/")]
+    for name, content in zip(wanted, map_in_threads(lambda name: (store / name).read_bytes(), wanted), strict=True):
+        (run.path / name).parent.mkdir(parents=True, exist_ok=True)
+        (run.path / name).write_bytes(content)
     write_atomically(run.path / _VERSIONS_FILE, json.dumps(_list_versions(run)))
 
 

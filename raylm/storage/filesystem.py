@@ -5,8 +5,10 @@ are not percent-decoded. Options of the file system follow `?` (`endpoint_overri
 """
 
 import os
-from collections.abc import Iterator
+import time
+from collections.abc import Hashable, Iterator
 from contextlib import contextmanager
+from functools import lru_cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal
 from urllib.parse import parse_qsl, urlsplit
@@ -29,6 +31,8 @@ CONNECT_S = 5
 _ATTEMPTS = 3
 _RESPONSE_S = 10
 _GOOGLE_RETRIES_S = 30
+_REUSE_S = 30.0
+"""How long new paths get the same client, and so how long an edited credentials file can go unnoticed."""
 _S3_OPTIONS = ("endpoint_override", "region", "scheme")
 COMPRESSIONS = {".gz": "gzip", ".zst": "zstd", ".bz2": "bz2"}
 
@@ -99,19 +103,14 @@ def resolve_filesystem(path: str) -> "tuple[FileSystem, str]":
     Raises:
         DataError: The URL contains a password or was saved without its query, or Arrow can't open the file system.
     """
-    from pyarrow import fs
-
     check_url(path)
     bucket, key, options = split_url(path)
     if get_scheme(path) in ("gs", "gcs") and "retry_limit_seconds" not in options:  # Arrow's default is 15 minutes
         options = f"{options}&retry_limit_seconds={_GOOGLE_RETRIES_S}".lstrip("&")
     url = f"{get_scheme(path)}://{bucket}" + (f"?{options}" if options else "")
+    environment = frozenset((name, os.getenv(name)) for name in os.environ)  # `items` fails if a thread deletes one
     try:
-        if get_scheme(path) == "s3":
-            system = _open_s3(bucket, options)
-            root = bucket
-        else:
-            system, root = fs.FileSystem.from_uri(url)
+        system, root = _connect(url, (os.getpid(), environment, time.monotonic() // _REUSE_S))
     except (OSError, ValueError, NotImplementedError) as error:  # the last: missing in this build of Arrow
         problem = describe_io_error(error).replace(url, format_path(url))
         raise DataError(format_path(path), f"cannot be reached: {problem}.", "Check the URL.") from None
@@ -125,6 +124,16 @@ def read_s3_endpoint() -> dict[str, str]:
         return {}
     parts = urlsplit(endpoint)
     return {"endpoint_override": parts.netloc or endpoint, "scheme": parts.scheme or "https"}
+
+
+@lru_cache(maxsize=16)
+def _connect(url: str, validity: Hashable) -> "tuple[FileSystem, str]":
+    """Returns a bucket's file system and its root. Each new client looks up credentials and opens connections, so it's
+    reused while `validity` stays the same. A forked process mustn't use its parent's connections."""
+    from pyarrow import fs
+
+    bucket, _, options = split_url(url)
+    return (_open_s3(bucket, options), bucket) if get_scheme(url) == "s3" else fs.FileSystem.from_uri(url)
 
 
 def _open_s3(bucket: str, options: str) -> "FileSystem":

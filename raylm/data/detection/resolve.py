@@ -3,11 +3,11 @@
 import logging
 import shlex
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Hashable, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from difflib import get_close_matches
 from functools import cache, lru_cache
-from itertools import groupby, islice, pairwise
+from itertools import islice, pairwise
 from typing import Any
 
 from raylm.config.data import SourceConfig
@@ -66,8 +66,8 @@ NEUTRAL_KEYS = frozenset((*IMAGE_KEYS, "id"))
 NUM_FIRST_ROWS = 200
 """Number of rows per file from which its columns are decided."""
 _MAX_SAMPLE_CHARS = 2**22
-_MAX_REMOTE_SAMPLES = 8
-"""Number of a dataset's remote files that are sampled. Any further shards are read like the last of them."""
+_NUM_FIRST_FILES = 8
+"""Number of a dataset's files that are sampled even if they look alike."""
 _MAX_SEARCHED_ROWS = 20_000
 """Number of rows of a dataset in which a column of `columns` is searched."""
 
@@ -84,6 +84,7 @@ class SourceFile:
         column_syntax: How errors write a `columns` setting, with the fields `overrides`, `pairs` or `mapping`.
         aliases: The columns that `decide_columns` has mapped.
         image_folder: Its `image_folder` setting, made absolute and ending with a slash, or empty.
+        is_sampled: Whether its columns were decided from its own rows, rather than from a similar file's.
     """
 
     path: str
@@ -95,6 +96,7 @@ class SourceFile:
     column_syntax: str = field(default="`{overrides}`", compare=False)
     aliases: Aliases = field(default_factory=dict)
     image_folder: str = ""
+    is_sampled: bool = field(default=True, compare=False)
 
     def resolve_images(self, row: ParsedRow) -> ParsedRow:
         """Returns a row whose image paths lead to `image_folder`. Raises RowProblem if one isn't safe to open."""
@@ -121,7 +123,7 @@ class SourceFile:
     def get_row_settings(self) -> dict[str, Any]:
         """Returns the values that determine the rows of the file, for fingerprints."""
         settings = asdict(replace(self, weight=1.0))
-        del settings["column_syntax"]
+        del settings["column_syntax"], settings["is_sampled"]
         return settings
 
 
@@ -162,17 +164,18 @@ def list_files(
         image_folder = locate_folder(source.image_folder) if source.image_folder else ""
         template = SourceFile("", number, source.format, source.columns, source.weight, image_folder=image_folder)
         has_captions = selection.captions and template.may_find_images and accepts_images and accepts_images()
+        sampled: dict[Hashable, SourceFile] = {}
         for position, (path, options) in enumerate(selection.parts):
-            if position == 0 or get_scheme(path) != HUB_SCHEME:  # the Hub grants access to a whole repository
-                check_readable(path)
             image = selection.captions.get(path, "") if has_captions else ""
             file = replace(template, path=path, options=replace(options, image=image))
-            if _is_sampled(file, position):
-                files.append(
-                    decide_columns(file, accepts_images, expects_images=expects_images, skips_links=skips_links)
-                )
+            group = _find_sample_group(file, position)
+            if group in sampled:
+                file = replace(sampled[group], path=path, options=file.options, is_sampled=False)
             else:
-                files.append(replace(files[-1], path=path, options=file.options))
+                check_readable(path)
+                file = decide_columns(file, accepts_images, expects_images=expects_images, skips_links=skips_links)
+                sampled[group] = file
+            files.append(file)
         if accepts_images and selection.images and template.may_find_images and not has_captions:
             _warn_of_unnamed_images(source, files[-len(selection.parts)], selection.images)
     _check_no_overlap(files)
@@ -303,7 +306,7 @@ def read_first_raw_rows(file: SourceFile) -> list[RawRow]:
     return rows[: None if options.stop is None else options.stop - options.start]
 
 
-@lru_cache(maxsize=2 * _MAX_REMOTE_SAMPLES)
+@lru_cache(maxsize=2 * _NUM_FIRST_FILES)
 def _read_start(path: str, options: ReadOptions, version: str) -> list[RawRow]:
     sample = []
     num_chars = 0
@@ -319,14 +322,19 @@ def _read_start(path: str, options: ReadOptions, version: str) -> list[RawRow]:
 
 def select_sampled_files(files: Sequence[SourceFile]) -> list[SourceFile]:
     """Returns the files whose columns were decided from their own rows."""
-    datasets = groupby(files, lambda file: file.source)
-    return [file for _, group in datasets for position, file in enumerate(group) if _is_sampled(file, position)]
+    return [file for file in files if file.is_sampled]
 
 
-def _is_sampled(file: SourceFile, position: int) -> bool:
+def _find_sample_group(file: SourceFile, position: int) -> Hashable:
+    """Returns a value that's the same for the files in a dataset that are read alike. Only the first one is sampled."""
     if get_scheme(file.path) == HUB_SCHEME:  # a split's shards share their columns, and reading one downloads it
-        return position == 0
-    return position < _MAX_REMOTE_SAMPLES or not get_scheme(file.path)
+        return 0
+    if get_scheme(file.path) or position < _NUM_FIRST_FILES:  # the index opens the other remote files, in parallel
+        return min(position, _NUM_FIRST_FILES - 1)
+    first = next(read_rows(file.path, ReadOptions(sheet=file.options.sheet)), None)
+    if first and isinstance(row := parse_if_json(first.text), dict):
+        return first.format, frozenset((name, type(value)) for name, value in row.items())
+    return position
 
 
 def log_layouts(files: Sequence[SourceFile]) -> None:

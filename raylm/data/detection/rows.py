@@ -68,7 +68,7 @@ def make_row_parser(role_map: Mapping[str, str]) -> Parse:
 
 def read_first_rows(file: SourceFile, role_map: Mapping[str, str]) -> list[FileRow]:
     """Returns the first rows of a file. Raises DataError if their detected format leaves content unused."""
-    check_unused_content([file], role_map)
+    check_content(file, make_row_parser(role_map), SUPERVISED)
     return [parse_raw_row(raw, file, role_map) for raw in read_first_raw_rows(file)]
 
 

@@ -7,7 +7,6 @@ sample, unless the dataset is small or its tokens are cached. Only a very large 
 import logging
 import math
 import tempfile
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from itertools import groupby
 from pathlib import Path
@@ -18,7 +17,7 @@ import numpy as np
 from raylm.data.batching.split import resolve_ratio, select_held_out, select_part
 from raylm.data.dataset import FileDataset
 from raylm.data.detection.resolve import SourceFile
-from raylm.data.streaming.index import READ_THREADS, find_stored_size
+from raylm.data.streaming.index import find_stored_size
 from raylm.data.streaming.parquet import is_read_in_place
 from raylm.data.streaming.window_reader import WindowReader, split_into_windows
 from raylm.data.streaming.windows import sample_rows
@@ -26,6 +25,7 @@ from raylm.data.tokenization.report import DataReport
 from raylm.data.tokenization.table import TokenTable
 from raylm.storage.filesystem import get_scheme
 from raylm.utils.formatting import format_count
+from raylm.utils.threads import map_in_threads
 
 logger = logging.getLogger(__name__)
 
@@ -124,8 +124,7 @@ def _select_counted_files(dataset: FileDataset) -> tuple[list[SourceFile], list[
     factors = []
     for _, group in groupby(dataset.files, lambda file: file.source):
         files = list(group)
-        with ThreadPoolExecutor(READ_THREADS) as threads:
-            sizes = [MAX_COUNTED_BYTES if size is None else size or 1 for size in threads.map(find_stored_size, files)]
+        sizes = [MAX_COUNTED_BYTES if size is None else size or 1 for size in map_in_threads(find_stored_size, files)]
         cost = sum(map(_estimate_cost, files, sizes))
         step = min(len(files), math.ceil(cost / MAX_COUNTED_BYTES))
         chosen = slice(step // 2, None, step)

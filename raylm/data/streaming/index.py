@@ -9,7 +9,6 @@ import math
 import os
 import sys
 from collections.abc import Iterable, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import asdict, astuple, dataclass, replace
 from itertools import chain, groupby
@@ -50,15 +49,17 @@ from raylm.storage.filesystem import (
 from raylm.storage.hub_files import download_files, find_hub_entry, get_commit, is_read_from_cache
 from raylm.storage.remote_path import parse_path, read_file_size
 from raylm.utils.keys import compute_key
+from raylm.utils.threads import map_in_threads
 
-READ_THREADS = 8
-"""Number of concurrent file or piece reads, to hide object storage latency."""
 _VERSION = 11
 """Part of the cache keys. Increase it with every change after which a file has other pieces."""
 _PIECES_PER_SCAN = 32
 """Number of pieces that one task finds in JSON Lines. This takes about as long as copying one compressed piece."""
 _LOCAL_FOOTER_COST = 1 / 512
 _REMOTE_FOOTER_COST = 1 / 8
+
+_IndexResult = tuple[int, DataPiece, bytes]
+"""A task's number, one of its pieces, and that piece's copy."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,19 +108,23 @@ class PieceSource:
             for _, files in groupby(self.files, lambda file: file.source):
                 download_files(file.path for file in files if is_read_from_cache(file.path))
         groups = self._group_files()
-        with ThreadPoolExecutor(READ_THREADS) as threads:
-            plans = dict(zip(groups, threads.map(self._plan_group, groups), strict=True))
+        plans = dict(zip(groups, map_in_threads(self._plan_group, groups), strict=True))
         pieces = {group: plan.cached for group, plan in plans.items()}
         tasks = [task for plan in plans.values() for task in plan.tasks]
-        by_task: list[list[DataPiece]] = [[] for _ in tasks]
-        for number, piece, content in self._run_tasks(tasks, on_ray=may_use_ray and _needs_ray(tasks)):
-            by_task[number].append(piece)
+
+        def store(result: _IndexResult) -> _IndexResult:
+            number, piece, content = result
             if content:
                 self._store_copy(piece, content, may_cache=bool(plans[tasks[number].files].key))
+            return result
+
+        by_task: list[list[DataPiece]] = [[] for _ in tasks]
+        for number, piece, _ in map_in_threads(store, self._run_tasks(tasks, on_ray=may_use_ray and _needs_ray(tasks))):
+            by_task[number].append(piece)
         for group, results in groupby(zip(tasks, by_task, strict=True), lambda result: result[0].files):
-            joined = list(_join_ranges(task_pieces for _, task_pieces in results))
-            pieces[group] = joined
-            self._write_list(group, plans[group].key, joined)
+            pieces[group] = list(_join_ranges(task_pieces for _, task_pieces in results))
+        new_groups = [group for group in groups if plans[group].tasks]
+        list(map_in_threads(lambda group: self._write_list(group, plans[group].key, pieces[group]), new_groups))
         return [piece for group in groups for piece in pieces[group]]
 
     def read_pieces(self, pieces: Sequence[DataPiece]) -> Iterator[PieceContent]:
@@ -154,8 +159,7 @@ class PieceSource:
             indices = keys - make_row_keys([group[0].file], [0])
             return pa.concat_tables(parse_piece(piece, content, indices) for piece, content in self.read_pieces(group))
 
-        with ThreadPoolExecutor(READ_THREADS) as threads:
-            return pa.concat_tables([RAW_SCHEMA.empty_table(), *threads.map(read, group_reads(needed))])
+        return pa.concat_tables([RAW_SCHEMA.empty_table(), *map_in_threads(read, group_reads(needed))])
 
     def digest_source(self, pieces: Sequence[DataPiece], source: int) -> str:
         """Returns a digest of one dataset's text, given the result of `list_pieces`."""
@@ -220,7 +224,7 @@ class PieceSource:
         if self._is_parquet(group):
             is_remote = get_scheme(files[0].path) and not is_read_from_cache(files[0].path)
             return [_IndexTask(group, _REMOTE_FOOTER_COST if is_remote else _LOCAL_FOOTER_COST)]
-        sizes = [find_stored_size(file) for file in files]
+        sizes = list(map_in_threads(find_stored_size, files))
         if None in sizes:
             return [_IndexTask(group)]
         size = sum(filter(None, sizes))
@@ -232,10 +236,10 @@ class PieceSource:
         ranges = [(start, min(size, start + step)) for start in range(0, size, step)]
         return [_IndexTask(group, (stop - start) / step, (start, stop)) for start, stop in ranges]
 
-    def _run_tasks(self, tasks: Sequence[_IndexTask], *, on_ray: bool) -> Iterator[tuple[int, DataPiece, bytes]]:
-        """Yields the number of a task, a piece and its copy. The pieces of each task are in order."""
+    def _run_tasks(self, tasks: Sequence[_IndexTask], *, on_ray: bool) -> Iterator[_IndexResult]:
+        """Yields each task's pieces in order."""
 
-        def index_pieces(number: int) -> Iterator[tuple[int, DataPiece, bytes]]:
+        def index_pieces(number: int) -> Iterator[_IndexResult]:
             return ((number, piece, content) for piece, content in self._cut(tasks[number]))
 
         numbers = range(len(tasks))
@@ -244,6 +248,8 @@ class PieceSource:
             is_local = any(is_read_from_cache(self.files[index].path) for task in tasks for index in task.files)
             placement = place_reads(is_local=True) if is_local else {}
             return stream_values(dataset.flat_map(as_stage(index_pieces), **placement), name="raylm-index")
+        if all(task.cost <= 1 for task in tasks):  # a larger file's copies may not fit in memory
+            return chain.from_iterable(map_in_threads(list, map(index_pieces, numbers)))
         return chain.from_iterable(map(index_pieces, numbers))
 
     def _cut(self, task: _IndexTask) -> Iterator[tuple[DataPiece, bytes]]:
@@ -288,7 +294,7 @@ class PieceSource:
         files = [self.files[index] for index in group]
         if self.config.cache is False:
             return ""
-        versions = [_read_version(file) for file in files]
+        versions = list(map_in_threads(_read_version, files))
         if not all(versions):
             return ""
         sample = [self.config.sample, self.config.split_seed, group] if self.config.sample < 1 else None

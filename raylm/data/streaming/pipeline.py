@@ -14,14 +14,13 @@ import gc
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from functools import lru_cache
 from typing import TYPE_CHECKING
 
 import pyarrow as pa
 import pyarrow.compute as pc
 
 from raylm.data.dataset import FileDataset
-from raylm.data.stages import as_stage, as_table_stage, from_values, place_reads, place_work, stream_values
+from raylm.data.stages import as_stage, as_table_stage, from_values, load_shared, place_reads, place_work, stream_values
 from raylm.data.streaming.index import PieceSource
 from raylm.data.streaming.piece_tokenizer import PieceTokenizer, PieceTokens
 from raylm.data.streaming.pieces import PieceContent, group_reads
@@ -57,6 +56,7 @@ def read_and_tokenize(
         DataError: A file can't be read or has changed.
     """
     pieces = [slice_.piece for slice_ in slices]
+    numbers = {piece: number for number, piece in enumerate(pieces)}
     reads = group_reads(pieces)
     work = place_work(is_background=is_background)
     reading = work  # Ray Data fuses stages that have the same options
@@ -66,7 +66,7 @@ def read_and_tokenize(
         reading = place_reads(is_local=is_local, is_background=is_background)
 
     def tokenize_piece(read: PieceContent) -> pa.Table:
-        number = pieces.index(read.piece)
+        number = numbers[read.piece]
         tokenizer = PieceTokenizer(load_shared(dataset))
         with tokenizing_in_task():
             tokens = tokenizer.tokenize(slices[number], read.content, only_slice=only_slices)
@@ -104,11 +104,3 @@ def tokenizing_in_task() -> Iterator[None]:
             yield
     finally:
         gc.enable()
-
-
-@lru_cache(maxsize=2)
-def load_shared(dataset: "ObjectRef[FileDataset]") -> FileDataset:
-    """Returns a dataset from the object store. The process keeps it, with its tokenizer, for its later tasks."""
-    import ray
-
-    return ray.get(dataset)

@@ -25,7 +25,8 @@ from raylm.data.problems import DropReason, RowProblem
 from raylm.data.schema import IGNORE_INDEX
 from raylm.data.snapshots.object_rows import encode_object
 from raylm.data.snapshots.objects import DataObject
-from raylm.data.streaming.pipeline import load_shared, tokenizing_in_task
+from raylm.data.stages import load_shared
+from raylm.data.streaming.pipeline import tokenizing_in_task
 from raylm.data.tokenization.raw_tables import BATCH_ROWS, MAX_SEARCHED_CHARS, build_raw_table
 from raylm.data.tokenization.report import SAMPLING_TOLERANCE, DataReport, make_table
 from raylm.errors import DataError

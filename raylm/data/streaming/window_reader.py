@@ -10,7 +10,6 @@ Training waits for the first window, so that window tokenizes only its own rows,
 import logging
 import tempfile
 from collections.abc import Iterator, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from functools import cached_property
 from itertools import chain
@@ -24,9 +23,9 @@ import pyarrow.compute as pc
 from raylm.cluster.connection import require_ray
 from raylm.data.dataset import FileDataset
 from raylm.data.problems import DropReason
-from raylm.data.streaming.index import READ_THREADS, PieceSource
+from raylm.data.streaming.index import PieceSource
 from raylm.data.streaming.piece_tokenizer import PieceTokenizer, PieceTokens, compute_cache_keys
-from raylm.data.streaming.pieces import DataPiece, is_small
+from raylm.data.streaming.pieces import DataPiece, group_reads, is_small
 from raylm.data.streaming.pipeline import read_and_tokenize
 from raylm.data.streaming.progress import TokenizingProgress
 from raylm.data.streaming.windows import (
@@ -46,6 +45,7 @@ from raylm.storage.arrow_tables import decode_table, encode_table
 from raylm.storage.cache import Cache, resolve_cache_root
 from raylm.utils.display import ShowProgress
 from raylm.utils.keys import compute_key
+from raylm.utils.threads import map_in_threads
 
 if TYPE_CHECKING:
     from ray import ObjectRef
@@ -259,8 +259,7 @@ class WindowReader:
         self.origin = self._describe_origin(missing, has_cached=bool(found))
         if not self._is_small(missing):
             progress.show()
-        for tokens in self._tokenize(missing, number):
-            self._store(tokens)
+        for tokens in map_in_threads(self._store, self._tokenize(missing, number)):
             found[tokens.slice] = _select_slice(tokens.table, tokens.slice)
             progress.advance(tokens.slice.piece, found[tokens.slice].num_tokenized, is_cached=False)
         return [found[slice_] for slice_ in slices]
@@ -274,9 +273,8 @@ class WindowReader:
             encoded = cache.read(self._get_name(slice_.piece)) or cache.read(self._get_slice_name(slice_))
             return None if encoded is None else _select_slice(decode_table(encoded), slice_)
 
-        with ThreadPoolExecutor(READ_THREADS) as threads:
-            results = zip(slices, threads.map(read, slices), strict=True)
-            return {slice_: tokens for slice_, tokens in results if tokens is not None}
+        results = zip(slices, map_in_threads(read, slices), strict=True)
+        return {slice_: tokens for slice_, tokens in results if tokens is not None}
 
     def _is_small(self, slices: Sequence[PieceSlice]) -> bool:
         """Returns whether tokenizing the slices' pieces takes less time than starting a process."""
@@ -299,7 +297,8 @@ class WindowReader:
         self.num_tokenized += len(slices)
         only_slices = number == 0  # training starts sooner without the rest of their pieces
         if not self._needs_ray(slices):
-            reads = source.read_pieces([slice_.piece for slice_ in slices])
+            groups = group_reads(slice_.piece for slice_ in slices)
+            reads = chain.from_iterable(map_in_threads(list, map(source.read_pieces, groups)))
             return (
                 self._tokenizer.tokenize(slice_, read.content, only_slice=only_slices)
                 for slice_, read in zip(slices, reads, strict=True)
@@ -310,21 +309,22 @@ class WindowReader:
             slices, source, self._shared_base, name=name, is_background=is_background, only_slices=only_slices
         )
 
-    def _store(self, tokens: PieceTokens) -> None:
-        """Writes tokens to the cache. If the disk is full, the run continues without it."""
+    def _store(self, tokens: PieceTokens) -> PieceTokens:
+        """Writes tokens to the cache and returns them. If the disk is full, the run continues without it."""
         cache = self._dataset.cache
         if cache is None or not tokens.may_cache:
-            return
+            return tokens
         is_whole = len(pc.unique(tokens.table["index"])) == tokens.slice.piece.num_rows
         name = self._get_name(tokens.slice.piece) if is_whole else self._get_slice_name(tokens.slice)
         try:
             cache.write(name, encode_table(tokens.table))
         except OSError as error:
             if not self._has_warned:
+                self._has_warned = True
                 logger.warning(
                     "%s: cannot write the cache, so these rows will be tokenized again: %s", cache.where, error
                 )
-            self._has_warned = True
+        return tokens
 
     def _get_name(self, piece: DataPiece) -> str:
         """Returns the name of the tokens of a piece in the cache. They contain the positions of their rows."""

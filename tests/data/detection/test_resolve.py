@@ -9,7 +9,7 @@ from raylm.config.objective import ObjectiveConfig
 from raylm.data.detection.resolve import list_files
 from raylm.data.detection.rows import check_first_rows, read_first_rows
 from raylm.data.files.readers import READERS, RawRow, ReadOptions
-from raylm.errors import DataError
+from raylm.errors import ColumnsError, DataError
 
 ROW = {"messages": [{"role": "user", "content": "hi"}, {"role": "assistant", "content": "yes"}]}
 TEXT = json.dumps({"type": "conversation", "instances": [ROW, ROW]})
@@ -109,3 +109,18 @@ def test_errors_say_to_rename_a_table_in_a_text_file(tmp_path: Path, settings: d
     with pytest.raises(DataError, match=r"a\.txt: .*\.tsv"):
         check(path, settings)
     check(path.rename(tmp_path / "a.tsv"), {"columns": {"prompt": "Sentence", "response": "Label"}})
+
+
+def test_a_large_folder_samples_only_files_that_look_different(tmp_path: Path) -> None:
+    for number in range(20):
+        (tmp_path / f"{number:02}.jsonl").write_text(json.dumps({"question": "Why?", "answer": "So."}))
+    (tmp_path / "12.jsonl").write_text(json.dumps({"Prompt": "Why?", "Completion": "So."}))
+    files = list_files([SourceConfig(path=str(tmp_path))])
+    assert [number for number, file in enumerate(files) if file.is_sampled] == [*range(9), 12]
+    assert all(read_first_rows(file, {})[0].row for file in files)
+
+    odd = tmp_path / "15.jsonl"
+    odd.write_text(json.dumps({"question": "Why?", "answer": "So.", "context": "A long story about the reason."}))
+    with pytest.raises(ColumnsError) as error:
+        check_first_rows(list_files([SourceConfig(path=str(tmp_path))]), {}, ObjectiveConfig(), on_bad_row="error")
+    assert error.value.where == f"{odd}: line 1"
