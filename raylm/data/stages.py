@@ -89,7 +89,7 @@ def _share(function: Callable[[Any], T]) -> Callable[[_Row], T]:
     reference = ray.put(function)
 
     def call(row: _Row) -> T:
-        loaded = load_shared(reference)
+        loaded: Callable[[Any], T] = load_shared(reference)
         logger.debug("running %s", loaded.__name__)
         return loaded(_unpack(row))
 
@@ -159,7 +159,7 @@ def _share_cpus(cpus_per_task: int) -> int:
 
 
 @lru_cache(maxsize=6)  # two pipelines, each with two stages and a dataset
-def load_shared(reference: "ObjectRef[T]") -> T:
+def load_shared(reference: "ObjectRef[Any]") -> Any:
     """Returns a value from the object store. The process keeps it, such as a dataset's tokenizer, for later tasks."""
     import ray
 

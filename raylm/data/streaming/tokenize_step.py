@@ -94,7 +94,7 @@ def add_tokenize_step(rows: DataObject, first_rows: FileDataset, typed: dict[Key
     working_dir = os.getcwd()
 
     def tokenize(block: object) -> Iterator[pa.Table]:  # an Arrow table or a data frame
-        dataset = load_shared(shared)
+        dataset: FileDataset = load_shared(shared)
         texts = _encode_block(block, columns, working_dir)
         while batch := list(islice(texts, BATCH_ROWS)):
             raw_rows = [RawRow(index, 0, text) for index, text in enumerate(batch)]
