@@ -7,7 +7,6 @@ whenever it writes them. There's no lock, so a resumed sweep takes over, and the
 import os
 import secrets
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -26,6 +25,7 @@ from raylm.storage.locks import lock_file
 from raylm.storage.remote_path import AnyPath, RemotePath, copy_file, delete_path, list_names, retry, to_location
 from raylm.storage.urls import to_local_path
 from raylm.tuning.trials import TRIAL_FILE, TRIALS_FOLDER, locate_trial
+from raylm.utils.threads import map_in_threads
 
 SWEEP_FILE = "sweep.yaml"
 MARKER = ".raylm-sweep"
@@ -33,7 +33,6 @@ MARKER = ".raylm-sweep"
 storage, writes its token there."""
 _TRIAL_FILES = (TRIAL_FILE, CONFIG_FILE, ATTEMPTS_FILE, METRICS_FILE, EVENTS_FILE)
 """What the driver needs to rank, chart and export earlier trials. A trial that resumes fetches the rest."""
-_THREADS = 32
 
 
 @dataclass(frozen=True, slots=True)
@@ -136,8 +135,7 @@ class SweepDir:
         if (self.store / SWEEP_FILE).is_file():
             copy_file(self.store / SWEEP_FILE, self.path / SWEEP_FILE)
         numbers = [int(name) for name in list_names(self.store / TRIALS_FOLDER) if name.isdecimal()]
-        with ThreadPoolExecutor(_THREADS) as threads:
-            list(threads.map(partial(self._restore_trial, claims=claims_trials), numbers))
+        list(map_in_threads(partial(self._restore_trial, claims=claims_trials), numbers))
 
     def _restore_trial(self, number: int, *, claims: bool) -> None:
         run = self.locate_trial(number)
