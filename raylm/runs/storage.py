@@ -29,6 +29,7 @@ from raylm.storage.remote_path import (
     RemotePath,
     copy_file,
     delete_path,
+    map_in_threads,
     parse_path,
     retry,
     to_location,
@@ -159,14 +160,19 @@ def upload_history(run: RunDir) -> None:
     if not run.uri:
         return
     store = run.store
+
+    def upload(name: str) -> None:
+        with suppress(FileNotFoundError):  # it was just deleted
+            (store / name).write_bytes((run.path / name).read_bytes())
+
     with lock_file(run.path / f"{_VERSIONS_FILE}.lock", wait_s=math.inf):
         check_ownership(run)
         stored = json.loads((run.path / _VERSIONS_FILE).read_text())
         current = _list_versions(run)
-        for name in sorted(current, key=lambda name: name == EVENTS_FILE):  # last, since it says that the run is done
-            if current[name] != stored.get(name):
-                with suppress(FileNotFoundError):  # it was just deleted
-                    (store / name).write_bytes((run.path / name).read_bytes())
+        changed = {name for name in current if current[name] != stored.get(name)}
+        map_in_threads(upload, changed - {EVENTS_FILE})
+        if EVENTS_FILE in changed:  # last, since it says that the run is done
+            upload(EVENTS_FILE)
         write_atomically(run.path / _VERSIONS_FILE, json.dumps(current))
 
 

@@ -12,12 +12,11 @@ import contextlib
 import hashlib
 import itertools
 import json
-import math
 import os
 import shutil
 import threading
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import asdict, replace
 from functools import partial
 from pathlib import Path
@@ -33,7 +32,16 @@ from raylm.runs.checkpoints.layout import (
     prune_checkpoints,
     remove_checkpoint,
 )
-from raylm.storage.remote_path import CHUNK_BYTES, AnyPath, RemotePath, delete_path, make_folder, retry, write_file
+from raylm.storage.remote_path import (
+    CHUNK_BYTES,
+    AnyPath,
+    RemotePath,
+    delete_path,
+    make_folder,
+    map_in_threads,
+    retry,
+    write_file,
+)
 
 if TYPE_CHECKING:
     import torch
@@ -42,6 +50,8 @@ if TYPE_CHECKING:
     from raylm.runs.checkpoints.state import TensorRange
 
 _POLL_S = 0.05
+_RECEIPTS = "receipts"
+"""Receipts have their own folder, since S3 deletes a whole folder with a few requests."""
 MAX_FILE_BYTES = 50 * 10**9
 """A larger shard is split into several files, because an S3 upload can have only 10,000 parts."""
 
@@ -94,9 +104,6 @@ class CheckpointWriter:
         self._error: CheckpointError | None = None
         self.written_bytes = 0
         """Grows as long as a write makes progress."""
-        self.write_s = 0.0
-        """How long the last checkpoint took, or infinity while it's being written. Rank 0's time covers all ranks."""
-        self._started_at = 0.0
         if rank == 0:
             retry(_delete_leftovers, root)
 
@@ -110,8 +117,6 @@ class CheckpointWriter:
             CheckpointError: A checkpoint can't be written.
         """
         self.wait()
-        self._started_at = time.monotonic()
-        self.write_s = math.inf
         shapes = {name: list(tensor_range.shape) for name, tensor_range in ranges.items()}
         tensors: dict[str, Tensor] = {}  # in the order of `ranges`, which reading ahead relies on
         for name, tensor_range in ranges.items():
@@ -153,7 +158,6 @@ class CheckpointWriter:
                 self._on_complete(meta.step)
                 if self._keep_last is not None:
                     retry(partial(prune_checkpoints, self._root, keep_last=self._keep_last, keep_best=self._keep_best))
-            self.write_s = time.monotonic() - self._started_at
         except Exception as error:
             if self._rank == 0 and isinstance(folder, Path):
                 shutil.rmtree(folder, ignore_errors=True)
@@ -170,9 +174,9 @@ class CheckpointWriter:
 
     def _write_rank_files(self, folder: AnyPath, tensors: "dict[str, Tensor]", shapes: dict[str, list[int]]) -> None:
         """Writes this rank's shard, and then its receipt, which describes the shard or says why there is none."""
-        make_folder(folder)
+        make_folder(folder / _RECEIPTS)
         name = self._name_shard(self._rank)
-        receipt = folder / f"{name}.json"
+        receipt = folder / _RECEIPTS / f"{name}.json"
         try:
             parts = _split_shard(name, tensors)
             files = {file: retry(self._write_shard, folder / file, part) for file, part in parts.items()}
@@ -205,8 +209,8 @@ class CheckpointWriter:
 
     def _complete(self, folder: AnyPath, target: AnyPath, meta: CheckpointMeta) -> None:
         """Waits for all shards, however long they take: the watchdog finds stuck ranks (callbacks/heartbeat.py)."""
-        for rank in range(self._world_size):
-            receipt = json.loads(retry(_wait_for_content, folder / f"{self._name_shard(rank)}.json"))
+        paths = [folder / _RECEIPTS / f"{self._name_shard(rank)}.json" for rank in range(self._world_size)]
+        for rank, receipt in enumerate(map(json.loads, _wait_for_contents(paths))):
             if "error" in receipt:
                 raise OSError(f"rank {rank}: {receipt['error']}")
             meta = replace(meta, files=meta.files | receipt["files"], shapes=meta.shapes | receipt["shapes"])
@@ -241,19 +245,32 @@ def _delete_leftovers(root: AnyPath) -> None:
 
 def _delete_unlisted_files(folder: AnyPath, meta: CheckpointMeta) -> None:
     """Deletes the receipts, and the shards of other groups of workers."""
-    for path in folder.glob("*.safetensors*"):
-        if path.name not in meta.files:
-            delete_path(path)
+    delete_path(folder / _RECEIPTS)
+    map_in_threads(delete_path, [path for path in folder.glob("*.safetensors") if path.name not in meta.files])
 
 
 def _write_json(path: AnyPath, content: Mapping[str, object]) -> None:
     write_file(path, json.dumps(content, indent=1).encode())
 
 
-def _wait_for_content(path: AnyPath) -> bytes:
-    while not (path.is_file() and (content := path.read_bytes())):  # an interrupted upload can leave an empty file
-        time.sleep(_POLL_S)
-    return content
+def _wait_for_contents(paths: Sequence[AnyPath]) -> Iterator[bytes]:
+    """Yields each file's content once it exists. Polls only the first missing file, then tries all the rest at once."""
+    contents = dict.fromkeys(paths, b"")
+    for path in paths:
+        if not contents[path]:
+            while not (content := retry(_read_if_present, path)):  # an interrupted upload can leave an empty file
+                time.sleep(_POLL_S)
+            contents[path] = content
+            missing = [other for other in paths if not contents[other]]
+            contents.update(zip(missing, retry(map_in_threads, _read_if_present, missing), strict=True))
+        yield contents[path]
+
+
+def _read_if_present(path: AnyPath) -> bytes:
+    try:
+        return path.read_bytes()
+    except FileNotFoundError:
+        return b""
 
 
 def _rename_durably(folder: Path, name: str) -> None:

@@ -1,9 +1,11 @@
 """Checkpoints that the ranks write straight to object storage."""
 
+import threading
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
+import flask
 import pytest
 import torch
 from safetensors.torch import load
@@ -88,6 +90,29 @@ def test_a_checkpoint_counts_only_with_all_shards_of_its_own_group(root: RemoteP
     assert len(root.list_sizes()) == 3
     save(lost, 9.0, start=2, size=4)
     assert read_last(root) == [1, 1, 2, 2]
+
+
+def test_receipts_are_read_together_and_deleted_together(root: RemotePath) -> None:
+    """The server holds each of the other ranks' receipts until all three have been asked for."""
+    writers = [CheckpointWriter(root, rank=rank, world_size=4, asynchronous=False) for rank in range(4)]
+    for rank in (1, 2, 3):
+        save(writers[rank], float(rank), start=2 * rank, size=8)
+    all_asked = threading.Barrier(3, timeout=10)
+    deleted = []
+
+    def watch(app: flask.Flask) -> None:
+        request = flask.request
+        if request.method == "DELETE":
+            deleted.append(request.path)
+        if request.method == "GET" and request.path.endswith(".json") and "00000-of" not in request.path:
+            all_asked.wait()
+
+    with flask.request_started.connected_to(watch):
+        save(writers[0], 0.0, size=8)
+    assert not all_asked.broken
+    assert not any(path.endswith(".json") for path in deleted)
+    assert len(root.list_sizes()) == 5
+    assert read_last(root) == [0, 0, 1, 1, 2, 2, 3, 3]
 
 
 def test_new_workers_keep_the_best_checkpoint_and_delete_unfinished_ones(root: RemotePath) -> None:
