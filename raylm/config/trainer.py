@@ -368,7 +368,7 @@ class CheckpointConfig(BaseConfig):
 
     interval_steps: Annotated[int, Field(ge=1)] | None = None
     """Steps between checkpoints. A final checkpoint is also saved. If no interval is set: every 10 minutes, or less
-    often if writing would take over 5% of the time."""
+    often if training would pause for over 5% of the time."""
     saves_per_epoch: Annotated[int, Field(ge=1)] | None = None
     """Checkpoints per epoch, instead of `interval_steps`. The last one is at the end of the epoch."""
     interval_minutes: Annotated[float, Field(gt=0)] | None = None

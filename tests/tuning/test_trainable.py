@@ -153,7 +153,10 @@ def list_written_steps(run_dir: Path) -> list[int]:
         pytest.param(Trial(1, {}, "finished", reports=make_reports([1])), {"keep": "all"}, [1, 2, 4], id="keep=all"),
         pytest.param(Trial(1, {}, "finished", reports=make_reports([3])), {"mode": "max"}, [1], id="mode=max"),
         pytest.param(
-            Trial(1, {}, "finished", reports=make_reports([1])), {"interval_minutes": 1e-9}, [1, 2, 3], id="backups"
+            Trial(1, {}, "finished", reports=make_reports([1])),
+            {"interval_minutes": 1e-9, "asynchronous": False},
+            [1, 2, 3],
+            id="backups",
         ),
         pytest.param(Trial(1, {}, "finished", reports=make_reports([0])), {"metric": "train/loss"}, [], id="train/"),
     ],

@@ -27,8 +27,8 @@ from raylm.trainer.supervisor import CheckpointSaved
 
 logger = logging.getLogger(__name__)
 
-MAX_WRITING_RATIO = 0.05
-"""The default interval grows so that writing checkpoints takes at most this share of the run's time."""
+MAX_PAUSE_RATIO = 0.05
+"""The default interval grows so that training pauses for checkpoints at most this share of the time."""
 _POLL_S = 0.2
 
 
@@ -58,6 +58,8 @@ class Checkpoints(Callback):
         self._score = score
         self._data = data
         self._has_logged_waiting = False
+        self._is_timed_save_due = False
+        self._paused_s = 0.0
 
     def start(self, run: Run) -> None:
         """Loads the checkpoint that the run resumes from, and creates the writer."""
@@ -89,7 +91,7 @@ class Checkpoints(Callback):
             keep_best=config.keep_best,
             send_history=self._channel.flush,
             store_history=lambda: self._channel.supervisor.store_history(self._channel.group),
-            on_complete=partial(_announce, run),
+            on_complete=partial(_announce, run, self._channel),
         )
 
     def before_step(self, run: Run) -> None:
@@ -98,21 +100,25 @@ class Checkpoints(Callback):
 
     def after_step(self, run: Run, result: StepResult) -> None:
         """Requests a checkpoint at the end of an interval. The loop passes rank 0's request on to the other ranks."""
-        if self._interval.is_due(run, result):
-            if run.config.checkpoint.interval_minutes:
-                run.needs_backup = True
+        config = run.config.checkpoint
+        if not config.has_interval:
+            interval_s = max(config.first_timed_save_s, self._paused_s / MAX_PAUSE_RATIO)
+            self._is_timed_save_due = time.monotonic() - self._saved_at >= interval_s
+        elif self._interval.is_due(run, result):
+            if config.interval_minutes:
+                self._is_timed_save_due = True
             else:
                 run.save()
-        elif not run.config.checkpoint.has_interval and run.strategy.rank == 0:
-            interval_s = max(run.config.checkpoint.first_timed_save_s, self._writer.write_s / MAX_WRITING_RATIO)
-            run.needs_backup = time.monotonic() - self._saved_at >= interval_s
+        # A timed save is put off until the last one is complete. Rank 0's writer waits for all ranks, so it knows.
+        run.needs_backup = run.strategy.rank == 0 and self._is_timed_save_due and self._writer.wait(0)
 
     def save(self, run: Run) -> None:
         """Writes a checkpoint. Blocks if it's the last one, or if there's no RAM for a background copy of the state."""
-        self._saved_at = time.monotonic()
         run.show(Phase.SAVING)
         run.heartbeat(f"is saving step {run.step}")
         self._wait(run)
+        self._saved_at = time.monotonic()  # after that wait, which a timed save never has
+        self._is_timed_save_due = False
         ranges = run.strategy.collect_ranges()
         if run.scaler and run.strategy.rank == 0:
             ranges |= {name: TensorRange(tensor, 0, ()) for name, tensor in run.scaler.state().items()}
@@ -131,6 +137,7 @@ class Checkpoints(Callback):
         self._writer.save(ranges, meta, copy=in_background)
         if not in_background:
             self._wait(run)
+        self._paused_s = time.monotonic() - self._saved_at
 
     def finish(self, run: Run) -> None:
         """Waits for a write that's still in the background when a trial ends. Raises CheckpointError if it fails."""
@@ -170,9 +177,10 @@ def compute_score(run: Run) -> float | None:
     return run.config.checkpoint.compute_score(run.metrics)
 
 
-def _announce(run: Run, step: int) -> None:
+def _announce(run: Run, channel: Channel, step: int) -> None:
     run.saved_step = step
-    run.send(CheckpointSaved(step))
+    channel.send(CheckpointSaved(step))
+    channel.flush()  # even if the next step crashes, the driver must know to count failures from here
 
 
 def _can_be_best(run: Run) -> bool:

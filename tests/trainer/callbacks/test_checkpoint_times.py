@@ -1,13 +1,17 @@
 """Checkpoints that depend on timing, which must never decide which one is the best."""
 
+import itertools
+import threading
 import time
 from pathlib import Path
 from types import SimpleNamespace
+from typing import Any
 
 import pytest
 
 from raylm.config.train import TrainConfig
 from raylm.runs.checkpoints.layout import list_checkpoints, read_meta
+from raylm.runs.checkpoints.writer import CheckpointWriter
 from raylm.runs.control import STOP_FILE
 from raylm.trainer.callbacks.heartbeat import Heartbeat
 from raylm.training.callbacks import Callback, Run
@@ -31,7 +35,6 @@ def set_clock(patch: pytest.MonkeyPatch, *, step_s: float, write_s: float = 0, r
 
     clock = SimpleNamespace(monotonic=lambda: sum(durations), sleep=time.sleep)
     patch.setattr("raylm.trainer.callbacks.checkpoints.time", clock)
-    patch.setattr("raylm.runs.checkpoints.writer.time", clock)
     patch.setattr("raylm.runs.checkpoints.writer.prune_checkpoints", lambda *_, **__: durations.append(write_s))
     patch.setattr(Heartbeat, "before_step", take_step)
 
@@ -64,6 +67,35 @@ def test_a_run_saves_every_10_minutes_unless_writing_is_slow(
     set_clock(monkeypatch, step_s=300, write_s=write_s)
     run_in_process(make_config(tiny_model_dir, tmp_path, *SETTINGS, *settings), Rows(), is_trial=is_trial)
     assert list_saved(tmp_path) == expected
+
+
+@pytest.mark.parametrize("settings", [[], ["checkpoint.interval_minutes=10"]])
+def test_a_slow_background_write_only_puts_off_the_save_that_would_overlap_it(
+    settings: list[str], tiny_model_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Every step takes 10 minutes, and writing the first checkpoint takes until step 4."""
+    set_clock(monkeypatch, step_s=600)
+    take_step = Heartbeat.before_step
+    complete = CheckpointWriter._complete
+    may_complete = threading.Event()
+
+    def complete_late(*arguments: Any) -> None:
+        may_complete.wait(10)
+        complete(*arguments)
+
+    def finish_writing(callback: Heartbeat, run: Run) -> None:
+        take_step(callback, run)
+        if run.step >= 3:
+            may_complete.set()
+            for thread in threading.enumerate():
+                if thread.name.endswith("(_write)"):
+                    thread.join()
+
+    monkeypatch.setattr(CheckpointWriter, "_complete", complete_late)
+    monkeypatch.setattr(Heartbeat, "before_step", finish_writing)
+    monkeypatch.setattr("raylm.trainer.loop.time", SimpleNamespace(perf_counter=itertools.count(step=600).__next__))
+    run_in_process(make_config(tiny_model_dir, tmp_path, *SETTINGS, "checkpoint.asynchronous=true", *settings), Rows())
+    assert list(list_saved(tmp_path)) == [1, 4, 5, 6]
 
 
 def test_all_ranks_follow_the_first_clock(tiny_model_dir: Path, tmp_path: Path, pool: Ranks) -> None:
