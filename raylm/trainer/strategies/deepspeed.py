@@ -114,7 +114,7 @@ class DeepspeedStrategy(Strategy):
             self._start_engine()
 
     def _shard(self, precision: str) -> None:
-        """Replaces each weight with this rank's shard, one weight at a time."""
+        """Replaces each weight with this rank's shard, one weight at a time. Only the shard is converted to fp32."""
         as_stored = select_weights_kept_as_stored(self.module.model, precision)
         for block in get_decoder_blocks(self.module.model):
             matrices = [parameter for parameter in block.parameters() if parameter.ndim > 1]
@@ -128,10 +128,13 @@ class DeepspeedStrategy(Strategy):
         init = init_deepspeed(self.device).zero.Init(config_dict_or_path=self._config, dtype=torch.float32)
         for parameter in self.module.parameters():
             dtype = parameter.dtype if parameter in as_stored else torch.float32
-            parameter.data = parameter.data.to(self.device, dtype)
             # DeepSpeed's helper for these two calls also broadcasts from rank 0, which would then need all experts.
             init._convert_to_deepspeed_param(parameter)
-            parameter.partition()
+            parameter.partition()  # reads only this rank's part of a memory-mapped weight, and empties the parameter
+            parameter.data = parameter.data.to(self.device, dtype)
+            shard = parameter.ds_tensor
+            if shard.dtype != dtype:
+                shard.data = torch.empty_like(shard, dtype=dtype, pin_memory=shard.is_pinned()).copy_(shard)
         for buffer in self.module.buffers():
             buffer.data = buffer.data.to(self.device)
 

@@ -276,8 +276,8 @@ def _estimate_loading_bytes(
         full_bytes: Size of all weights.
         rank_bytes: Size of the weights that one rank keeps.
     """
-    if _get_zero_stage(config) == 3:  # loads one parameter at a time, in fp32
-        return rank_bytes + max(_count_bytes([parameter]) for parameter in module.parameters())
+    if _get_zero_stage(config) == 3:  # converts one parameter's shard at a time
+        return rank_bytes + max(_count_bytes([parameter]) for parameter in module.parameters()) // shards
     quantizing = 0
     if config.method.quantized:
         quantizing = max(_estimate_quantizing_bytes(config, block, on_gpu=on_gpu) for block in blocks)

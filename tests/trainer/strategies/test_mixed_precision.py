@@ -2,15 +2,19 @@
 
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import numpy as np
 import pytest
 import torch
+from torch.distributed.tensor import DTensor
 from torch.utils._python_dispatch import TorchDispatchMode
 from transformers import AutoModelForCausalLM
 
+from raylm.config.train import TrainConfig
 from raylm.config.trainer import FsdpConfig
 from raylm.runs.checkpoints.layout import find_newest_checkpoint, list_checkpoints
+from raylm.trainer.strategies.build import build_strategy
 from raylm.training.callbacks import Callback, Run, StepResult
 from tests.support.ranks import Ranks, train_rank
 from tests.support.tiny_model import build_tiny_model
@@ -189,3 +193,40 @@ class FrozenBytes(Callback):
         frozen = [p for p in run.strategy.module.parameters() if not p.requires_grad]
         held = [getattr(p, "ds_tensor", p) for p in frozen]
         run.log({"frozen_bytes": sum((p.to_local() if hasattr(p, "to_local") else p).nbytes for p in held)})
+
+
+class _Conversions(TorchDispatchMode):
+    """Records the size of each tensor that's converted from bf16 to fp32."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.sizes: list[int] = []
+
+    def __torch_dispatch__(self, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        result = function(*args, **(kwargs or {}))
+        is_fp32_copy = "copy" in str(function) and getattr(result, "dtype", None) == torch.float32
+        if is_fp32_copy and any(getattr(argument, "dtype", None) == torch.bfloat16 for argument in args):
+            self.sizes.append(result.to_local().numel() if isinstance(result, DTensor) else result.numel())
+        return result
+
+
+def _list_conversions(rank: int, world_size: int, config: TrainConfig) -> list[int]:
+    conversions = _Conversions()
+
+    def build_and_record(*arguments: Any, **options: Any) -> Any:
+        with conversions:
+            return build_strategy(*arguments, **options)
+
+    with mock.patch("raylm.trainer.main.build_strategy", build_and_record):
+        train_rank(rank, world_size, config, Rows())
+    return conversions.sizes
+
+
+@pytest.mark.parametrize("strategy", ["fsdp", "deepspeed"])
+def test_a_rank_converts_only_its_own_shards_to_fp32(strategy: str, pool: Ranks, tmp_path: Path) -> None:
+    model = build_tiny_model(tmp_path / "model")
+    stored = AutoModelForCausalLM.from_pretrained(model).bfloat16()
+    stored.save_pretrained(model)
+    config = make_config(model, tmp_path / "run", f"strategy={strategy}", "num_workers=2", "max_steps=1")
+    sizes = pool.run(2, _list_conversions, config)
+    assert sum(map(sum, sizes)) == stored.num_parameters()
