@@ -109,8 +109,8 @@ class ClusterConfig(WorkerPlacementConfig):
     start_timeout_s: float = Field(default=1800.0, gt=0)
     """Seconds to wait for resources, for example while other runs are using them or the autoscaler adds nodes."""
     max_failures: int = Field(default=3, ge=0)
-    """How many times to restart from the latest checkpoint after losing a worker. A crash or hang before the first
-    step isn't retried, unless a node was lost."""
+    """How many times to restart from the latest checkpoint after losing a worker. Each new checkpoint resets the
+    count. A crash or hang before the first step isn't retried, unless a node was lost."""
     stuck_timeout_s: float = Field(default=1800.0, gt=0)
     """Restart the workers if a rank makes no progress for this many seconds. Must be longer than it takes to run a
     micro-batch or finish one part of an evaluation. Downloading and loading the model don't count. The workers' first

@@ -71,6 +71,7 @@ class TrialRecorder(JsonLoggerCallback):
         self._running: dict[int, RunProgress] = {}
         self._uploaders: dict[int, list[Uploader]] = {}
         self._reasons: dict[TuneTrial, str] = {}
+        self._saved_steps: dict[TuneTrial, int] = {}
         for name, digest in fingerprint.items():
             if any(trial.reports and trial.fingerprint.get(name) != digest for trial in self.trials.values()):
                 problem = "has changed since the earlier trials, so their scores no longer apply."
@@ -159,6 +160,9 @@ class TrialRecorder(JsonLoggerCallback):
         """Records why a trial failed, and keeps Tune from restarting it if it would only fail again."""
         run = RunDir(self.configs.trial_dir(int(str(trial))))
         free_placement_group(run)
+        if (step := run.read_saved_step() or 0) > self._saved_steps.get(trial, 0):  # earlier failures no longer count
+            self._saved_steps[trial] = step
+            trial.max_failures = trial.num_failures + self.cluster.max_failures
         attempts = read_attempts(run.path)
         starts_from_zero = bool(attempts) and attempts[-1].first_step == 0  # each restart is an attempt
         if isinstance(cause := getattr(error, "cause", error), TrialFailedError):

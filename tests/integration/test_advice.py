@@ -142,6 +142,20 @@ def test_a_time_limit(config: TrainConfig) -> None:
 
 @pytest.mark.slow
 def test_workers_that_were_lost_too_often(config: TrainConfig) -> None:
+    """The first failure comes before any checkpoint, so it doesn't count against the crash that keeps recurring."""
+    lost = Path(config.run.output).with_name("lost")
+
+    class DiesEarlyOnce(Callback):
+        def after_step(self, run: Run, result: StepResult) -> None:
+            if run.step == 1 and not lost.exists():
+                lost.touch()
+                os.kill(os.getpid(), signal.SIGKILL)
+
     with pytest.raises(TrainingError, match=r"more often than cluster\.max_failures allows") as caught:
-        raylm.train(config, ["cluster.max_failures=0"], callbacks=[Dies()])
+        raylm.train(config, ["cluster.max_failures=1"], callbacks=[DiesEarlyOnce(), Dies()])
+    assert [folder.name.split("-")[1] for folder in sorted(Path(config.run.output, "rows").iterdir())] == [
+        "0",
+        "0",
+        "2",
+    ]
     follow(caught.value, config)

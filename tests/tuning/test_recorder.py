@@ -19,6 +19,7 @@ from raylm.runs.events import (
     PhaseStart,
     append_event,
 )
+from raylm.runs.run_dir import RunDir
 from raylm.tuning.datasets import SweepData
 from raylm.tuning.recorder import TrialRecorder
 from raylm.tuning.trainable import TrialDivergedError, TrialFailedError, describe_trial_failure
@@ -237,6 +238,19 @@ def test_only_a_lost_trial_is_restarted_and_a_failed_one_cannot_win(
     assert read_trials(tmp_path)[0].state == "failed"
     assert read_trials(tmp_path)[0].has_diverged == isinstance(error, TrialDivergedError)
     assert not trial.metric_analysis
+
+
+def test_a_trials_failures_count_since_its_last_checkpoint(tmp_path: Path) -> None:
+    recorder = make_recorder(make_trial_configs(tmp_path, set={"cluster.max_failures": 1}))
+    recorder.add_trial(0, {})
+    trial = start(recorder, 0)
+    restarts = []
+    for step in (2, 4, 6, 6):
+        RunDir(recorder.configs.trial_dir(0)).saved_step.write_text(str(step))
+        recorder.note_error(trial, ActorDiedError())
+        trial.handle_error(ActorDiedError())
+        restarts.append(trial.should_recover())
+    assert restarts == [True, True, True, False]
 
 
 def test_a_beaten_trial_loses_its_checkpoints_during_the_sweep(mode: str, tmp_path: Path) -> None:

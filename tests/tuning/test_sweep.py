@@ -165,6 +165,7 @@ def test_killed_trials_resume_up_to_the_limit_and_leave_the_next_ones_exact(
     sweep["space"] = {RATE: {"choice": [1e30, 2e-3, 1e-3, 1e-4]}}
     sweep["seed"] = 9  # keeps this order
     settings = {"training.callbacks": [Die()], "cluster.max_failures": 1, "scheduler": StopRepeats()}
+    settings["checkpoint.asynchronous"] = False  # a checkpoint that only the second attempt completes earns a third
     folder = Path(sweep["output"])
     result = raylm.sweep(sweep, settings)
     assert [trial.state for trial in read_trials(folder).values()] == ["failed", "failed", "finished", "finished"]

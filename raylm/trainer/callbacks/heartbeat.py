@@ -2,8 +2,8 @@
 
 When a rank misses a collective, the others hang without knowing which rank is missing. So each rank has a thread that
 tells the supervisor its current operation and progress. After `cluster.stuck_timeout_s` without progress, a rank asks
-which ranks are behind, and exits. Ray Train then restarts the workers from the latest checkpoint, up to
-`cluster.max_failures` times.
+which ranks are behind, and exits. Ray Train then restarts the workers from the latest checkpoint, within
+`cluster.max_failures`.
 
 Workers on a lost node may keep running, so a rank also exits if newer workers have taken over, or if the supervisor
 hasn't answered for that long.

@@ -1,6 +1,6 @@
 """Explains worker errors, and decides whether restarting the workers can help.
 
-Ray Train ends all workers as soon as one of them raises an error, and restarts them up to `cluster.max_failures` times.
+Ray Train ends all workers as soon as one of them raises an error, and restarts them within `cluster.max_failures`.
 A restart helps after a lost process, device or connection. Any other error would occur again, so it ends the run.
 Until an attempt has completed a step, a crash or hang would probably recur too, unless a node was lost.
 """
@@ -108,6 +108,11 @@ def is_worker_lost(error: Exception) -> bool:
     return any(sign in type(error).__name__ for sign in ("ActorDied", "WorkerDied", "WorkerHealthCheck"))
 
 
+def is_worker_preempted(error: Exception) -> bool:
+    """Returns whether a worker died with a node whose preemption was announced to Ray."""
+    return bool(getattr(getattr(error, "health_check_failure", error), "preempted", False))
+
+
 @contextmanager
 def record_failure(run: RunDir) -> Iterator[None]:
     """Records any error raised in the block in the run directory, for `raylm runs`, the report and the web UI."""
@@ -171,6 +176,6 @@ def _has_vanished(error: Exception) -> bool:
 def _is_node_lost(error: Exception) -> bool:
     """Returns whether Ray blames a node. Until it declares a node dead, the node's actors are only unavailable."""
     failure = getattr(error, "health_check_failure", error)
-    if getattr(failure, "preempted", False) or re.search("ActorUnavailable|NodeDied|Preempt", type(failure).__name__):
+    if is_worker_preempted(error) or re.search("ActorUnavailable|NodeDied|Preempt", type(failure).__name__):
         return True
     return "its node has died" in str(failure)

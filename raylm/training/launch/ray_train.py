@@ -37,6 +37,7 @@ from raylm.training.launch.failures import (
     find_first_step_crash,
     find_non_retryable_error,
     is_worker_lost,
+    is_worker_preempted,
     record_failure,
 )
 from raylm.training.launch.nodes import (
@@ -115,6 +116,7 @@ def configure_trainer(job: WorkerJob, data: "WorkerData", channel: Channel) -> d
 
     cluster = job.config.cluster
     placement = cluster.placement
+    restarts = _Restarts(job, channel)
     wait = _WorkerWait(job, channel)
     return {
         "train_loop_config": {"job": job, "data": ray.put(data), "supervisor": channel.supervisor},
@@ -132,8 +134,12 @@ def configure_trainer(job: WorkerJob, data: "WorkerData", channel: Channel) -> d
             name=_name_attempt(job.run_dir),
             storage_path=str(job.run_dir.ray),
             worker_runtime_env={"env_vars": WORKER_ENVIRONMENT},
-            failure_config=train.FailureConfig(max_failures=cluster.max_failures),
-            callbacks=[_stop_on_non_retryable_errors(job, channel), make_controller_callback(wait.update)],
+            failure_config=train.FailureConfig(max_failures=-1),  # `_Restarts` counts them
+            callbacks=[
+                _make_error_callback(restarts),
+                make_controller_callback(restarts.update),
+                make_controller_callback(wait.update),
+            ],
         ),
     }
 
@@ -185,24 +191,56 @@ def _find_missing_checkpoint(job: WorkerJob, result: WorkerResult) -> str | None
     return None
 
 
-def _stop_on_non_retryable_errors(job: WorkerJob, channel: Channel) -> "UserCallback":
-    """Returns a callback for Ray Train's controller that ends the run if an error would occur again after a restart."""
+class _Restarts:
+    """Ends a run instead of restarting its workers if that wouldn't help. Runs in Ray Train's controller, which stops
+    when a callback raises an error. Ray Train's own limit would count failures over the run's whole life."""
+
+    def __init__(self, job: WorkerJob, channel: Channel) -> None:
+        self._job = job
+        self._channel = channel
+        self._errors: list[Exception] = []
+        self._saved_step = 0
+        self._num_failures = 0
+
+    def note_errors(self, errors: dict[int, Exception]) -> None:
+        """Raises an error that would recur after a restart. During a preemption, one failure is reported many times."""
+        self._errors = [explain_error(error, self._job, where=f"rank {rank}") for rank, error in errors.items()]
+        if fatal := find_non_retryable_error(self._errors) or find_first_step_crash(errors, self._job.run_dir):
+            raise fatal
+
+    def update(self, is_waiting: bool) -> None:
+        """Counts a failure as its restart begins, and raises its error after too many since the last checkpoint."""
+        if not (is_waiting and self._errors):
+            return
+        run = self._job.run_dir
+        cluster = self._job.config.cluster
+        errors = self._errors
+        self._errors = []
+        if (step := run.read_saved_step() or 0) > self._saved_step:
+            self._saved_step = step
+            self._num_failures = 0
+        if not any(map(is_worker_preempted, errors)):
+            self._num_failures += 1
+        cause = describe_lost_workers(errors, run)
+        if self._num_failures > cluster.max_failures:
+            if not any(map(is_worker_lost, errors)):
+                raise errors[0]
+            problem = f"workers were lost more often than cluster.max_failures allows between checkpoints: {cause}."
+            raise TrainingError("training", problem, "Fix the cause, then continue with resume=auto.")
+        if self._channel.silent_s > cluster.stuck_timeout_s / 2:
+            cause = f"the driver's node didn't answer them for {self._channel.silent_s:.0f} s. It may be overloaded"
+        self._channel.send(PhaseStart(Phase.RESTARTING_WORKERS))
+        self._channel.send(Message(warning=f"The workers were lost and are restarting: {cause}"))
+
+
+def _make_error_callback(restarts: _Restarts) -> "UserCallback":
     from ray.train import UserCallback
 
-    class StopOnNonRetryableErrors(UserCallback):
+    class NoteErrors(UserCallback):
         def after_exception(self, run_context: object, worker_exceptions: dict[int, Exception]) -> None:
-            """Raises fatal errors. Ray Train doesn't restart workers after a callback raises (ControllerError)."""
-            errors = [explain_error(error, job, where=f"rank {rank}") for rank, error in worker_exceptions.items()]
-            error = find_non_retryable_error(errors) or find_first_step_crash(worker_exceptions, job.run_dir)
-            if error is not None:
-                raise error
-            cause = describe_lost_workers(errors, job.run_dir)
-            if channel.silent_s > job.config.cluster.stuck_timeout_s / 2:
-                cause = f"the driver's node didn't answer them for {channel.silent_s:.0f} s. It may be overloaded"
-            channel.send(PhaseStart(Phase.RESTARTING_WORKERS))
-            channel.send(Message(warning=f"The workers were lost and are restarting: {cause}"))
+            restarts.note_errors(worker_exceptions)
 
-    return StopOnNonRetryableErrors()
+    return NoteErrors()
 
 
 class _WorkerWait:
@@ -317,19 +355,9 @@ def _agree_on_start(job: WorkerJob, *, rank: int) -> AnyPath | None:
 
 def _find_cause(error: Exception, job: WorkerJob) -> Exception:
     """Returns the error that ended a run. Ray Train wraps it in its own error."""
-    failures = getattr(error, "worker_failures", None)
-    if not failures:
-        failure = getattr(error, "controller_failure", error)
-        # A RayTaskError: a worker could not start, for example because raylm is not installed there.
-        return explain_error(getattr(failure, "cause", failure), job, where="a worker")
-    lost = list(filter(is_worker_lost, failures.values()))
-    if not lost:
-        return next(iter(failures.values()))
-    return TrainingError(
-        "training",
-        f"workers were lost more often than cluster.max_failures allows: {describe_lost_workers(lost, job.run_dir)}.",
-        "Fix the cause, then continue with resume=auto.",
-    )
+    failure = getattr(error, "controller_failure", error)
+    # A RayTaskError: a worker could not start, for example because raylm is not installed there.
+    return explain_error(getattr(failure, "cause", failure), job, where="a worker")
 
 
 def _report_to_ray_train(metrics: dict[str, float], checkpoint: AnyPath | None) -> None:

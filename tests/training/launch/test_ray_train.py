@@ -7,6 +7,7 @@ from unittest import mock
 import pytest
 import torch
 from ray import cloudpickle
+from ray.exceptions import ActorDiedError, NodeDiedError, RayActorError
 
 from raylm.cluster.ray_internals import make_controller_callback
 from raylm.config.load import load_config
@@ -109,7 +110,7 @@ CLUSTER = {
     "resources_per_worker": {"disk": 2},
     "placement_strategy": "SPREAD",
     "resize_interval_s": 7,
-    "max_failures": 9,
+    "max_failures": 1,
     "start_timeout_s": 1e-9,
 }
 
@@ -137,28 +138,51 @@ def test_the_cluster_section_reaches_ray_train(arguments: dict[str, Any], tmp_pa
     )
     assert arguments["torch_config"].backend == "nccl"
     run_config = arguments["run_config"]
-    assert run_config.failure_config.max_failures == 9
     assert run_config.worker_runtime_env["env_vars"]
     assert Path(run_config.storage_path).is_relative_to(tmp_path)
+
+
+def fail_workers(arguments: dict[str, Any], error: Exception) -> None:
+    """Calls the callbacks as Ray Train's controller does during a preemption, when it polls more than once."""
+    from ray.train.v2._internal.execution.controller.state import InitializingState, RunningState
+
+    on_error, on_state, _ = arguments["run_config"].callbacks
+    for state in (RunningState(), InitializingState()):
+        on_error.after_exception(None, {0: error})
+        on_state.after_controller_state_update(None, state)
+    on_state.after_controller_state_update(None, InitializingState())
 
 
 def test_ray_train_restarts_lost_workers_but_not_after_an_error_that_would_recur(
     arguments: dict[str, Any], tmp_path: Path
 ) -> None:
-    from ray.exceptions import NodeDiedError
-
-    on_error, _ = arguments["run_config"].callbacks
     with pytest.raises(TrainingError):
-        on_error.after_exception(None, {0: TrainingError("step 1", "the loss is nan.")})
-    on_error.after_exception(None, {0: NodeDiedError("preempted")})
+        fail_workers(arguments, TrainingError("step 1", "the loss is nan."))
+    fail_workers(arguments, NodeDiedError("preempted"))
     phase, message = read_events(tmp_path)
     assert phase["phase"] == Phase.RESTARTING_WORKERS
     assert "preempted" in message["warning"]
 
 
+@pytest.mark.parametrize(("error", "kind"), [(ActorDiedError(), TrainingError), (ConnectionError(), ConnectionError)])
+def test_failures_count_since_the_last_checkpoint_and_preemptions_never_do(
+    error: Exception, kind: type[Exception], arguments: dict[str, Any], tmp_path: Path
+) -> None:
+    run = RunDir(tmp_path)
+    run.ranks.mkdir(exist_ok=True)
+    run.stepped.touch()
+    fail_workers(arguments, error)
+    for step in (2, 4):
+        run.saved_step.write_text(str(step))
+        fail_workers(arguments, error)
+    fail_workers(arguments, RayActorError(preempted=True))
+    with pytest.raises(kind):
+        fail_workers(arguments, error)
+
+
 def test_ray_train_waits_no_longer_than_the_start_timeout(arguments: dict[str, Any]) -> None:
     from ray.train.v2._internal.execution.controller.state import InitializingState
 
-    _, on_state = arguments["run_config"].callbacks
+    *_, on_state = arguments["run_config"].callbacks
     with pytest.raises(ClusterError):
         wait_until(lambda: on_state.after_controller_state_update(None, InitializingState()), "it gives up")
