@@ -30,7 +30,6 @@ from raylm.storage.remote_path import (
     RemotePath,
     copy_file,
     delete_path,
-    map_in_threads,
     parse_path,
     retry,
     to_location,
@@ -171,7 +170,7 @@ def upload_history(run: RunDir) -> None:
         stored = json.loads((run.path / _VERSIONS_FILE).read_text())
         current = _list_versions(run)
         changed = {name for name in current if current[name] != stored.get(name)}
-        map_in_threads(upload, changed - {EVENTS_FILE})
+        list(map_in_threads(upload, changed - {EVENTS_FILE}))
         if EVENTS_FILE in changed:  # last, since it says that the run is done
             upload(EVENTS_FILE)
         write_atomically(run.path / _VERSIONS_FILE, json.dumps(current))

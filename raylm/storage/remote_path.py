@@ -13,8 +13,7 @@ import posixpath
 import re
 import shutil
 import time
-from collections.abc import Callable, Iterable, Iterator
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -45,13 +44,11 @@ RETRY_DELAYS_S = (1, 2, 4, 8, 15, 30, 60, 60, 60, 60)
 CHUNK_BYTES = 64 * 2**20
 """How much is transferred at a time. Writers flush after each chunk, or Arrow would queue a whole file in memory."""
 
-_NUM_THREADS = 32
 _SETTLED_S = 60
 _settled_versions: dict[tuple[str, int, int], str] = {}
 """(URL, size, modification time) -> version, for objects too old to be replaced without getting a new time."""
 
 T = TypeVar("T")
-ItemT = TypeVar("ItemT")
 
 
 @dataclass(frozen=True, slots=True)
@@ -323,12 +320,6 @@ def delete_path(path: AnyPath) -> None:
         shutil.rmtree(path)
     else:
         path.unlink(missing_ok=True)
-
-
-def map_in_threads(request: Callable[[ItemT], T], items: Iterable[ItemT]) -> list[T]:
-    """Makes a request for each item, many at a time, and returns the results in order."""
-    with ThreadPoolExecutor(_NUM_THREADS) as threads:
-        return list(threads.map(request, items))
 
 
 def retry(operation: Callable[..., T], *arguments: object) -> T:

@@ -17,8 +17,9 @@ from typing import Any, cast
 
 from raylm.errors import CheckpointError, ModelError
 from raylm.runs.attempts import FORMAT, OTHER_FORMAT_PROBLEM, OTHER_FORMAT_REMEDY, Attempt
-from raylm.storage.remote_path import AnyPath, PathT, RemotePath, map_in_threads, to_location
+from raylm.storage.remote_path import AnyPath, PathT, RemotePath, to_location
 from raylm.utils.display import shorten_paths
+from raylm.utils.threads import map_in_threads
 from raylm.version import __version__
 
 META_FILE = "checkpoint.json"
@@ -150,7 +151,7 @@ def prune_checkpoints(root: AnyPath, *, keep_last: int, keep_best: bool) -> None
     checkpoints = list_checkpoints(root)
     keep = set(checkpoints[-keep_last:])
     if keep_best:
-        metas = map_in_threads(read_meta, checkpoints)
+        metas = list(map_in_threads(read_meta, checkpoints))
         for name in {meta.metric for meta in metas}:
             if best := select_best_checkpoint(meta for meta in metas if meta.metric == name):
                 keep.add(root / format_checkpoint_name(best.step))

@@ -38,10 +38,10 @@ from raylm.storage.remote_path import (
     RemotePath,
     delete_path,
     make_folder,
-    map_in_threads,
     retry,
     write_file,
 )
+from raylm.utils.threads import map_in_threads
 
 if TYPE_CHECKING:
     import torch
@@ -246,7 +246,8 @@ def _delete_leftovers(root: AnyPath) -> None:
 def _delete_unlisted_files(folder: AnyPath, meta: CheckpointMeta) -> None:
     """Deletes the receipts, and the shards of other groups of workers."""
     delete_path(folder / _RECEIPTS)
-    map_in_threads(delete_path, [path for path in folder.glob("*.safetensors") if path.name not in meta.files])
+    unlisted = [path for path in folder.glob("*.safetensors") if path.name not in meta.files]
+    list(map_in_threads(delete_path, unlisted))
 
 
 def _write_json(path: AnyPath, content: Mapping[str, object]) -> None:
@@ -262,7 +263,7 @@ def _wait_for_contents(paths: Sequence[AnyPath]) -> Iterator[bytes]:
                 time.sleep(_POLL_S)
             contents[path] = content
             missing = [other for other in paths if not contents[other]]
-            contents.update(zip(missing, retry(map_in_threads, _read_if_present, missing), strict=True))
+            contents.update(zip(missing, map_in_threads(partial(retry, _read_if_present), missing), strict=True))
         yield contents[path]
 
 
