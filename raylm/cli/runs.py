@@ -37,7 +37,7 @@ def add(commands: Commands) -> None:
         "(default: the exported step, or export.which if training went on)",
     )
     export.add_argument(
-        "--output", action=StoreOnce, metavar="DIR", help="new folder for the model (default: replace RUN/export)"
+        "--output", action=StoreOnce, metavar="DIR", help="new folder or URI (default: replace RUN/export)"
     )
     export.add_argument("--dtype", metavar="auto|bf16|fp16|fp32", help="data type (default: the run's export.dtype)")
     export.add_argument(

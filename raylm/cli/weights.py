@@ -34,7 +34,7 @@ def add_adapters(commands: Commands) -> None:
     )
     merge.add_argument("adapter", help="adapter folder, such as RUN/adapter")
     merge.add_argument("others", nargs="*", help=SUPPRESS)
-    merge.add_argument("--output", action=StoreOnce, required=True, help="folder for the merged model")
+    merge.add_argument("--output", action=StoreOnce, required=True, help="folder or URI for the merged model")
     merge.add_argument("--base", action=StoreOnce, help="base model (default: from the adapter's configuration)")
     merge.add_argument("--dtype", default="auto", metavar="auto|bf16|fp16|fp32", help="data type; see export.dtype")
 

@@ -157,8 +157,9 @@ class EvaluateConfig(BatchSamplingConfig, InferenceConfig):
     comparisons."""
     max_rows: int | None = Field(default=None, ge=1)
     """Maximum rows per task or dataset, sampled evenly across the file."""
-    output: LocalPath = "runs/evals"
-    """Folder for the reports, each model's results, and the cache."""
+    output: Location = "runs/evals"
+    """Folder or URI for the reports and each model's results. A run in a bucket defaults to `RUN/evals`, unless the
+    rows come from elsewhere (docs/evaluation.md)."""
     resume: bool = False
     """Reuse the answers and judgments that servers gave the last time this evaluation ran, finished or not. Only set it
     if their models haven't changed since."""

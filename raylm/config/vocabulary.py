@@ -4,7 +4,7 @@ from typing import Annotated, Self
 
 from pydantic import Field, model_validator
 
-from raylm.config.base import BaseConfig, LocalPath, Location, Mark
+from raylm.config.base import BaseConfig, Location, Mark
 from raylm.config.data import Sources, Texts
 from raylm.config.shared import ModelConfig
 
@@ -18,8 +18,8 @@ class VocabularyConfig(BaseConfig):
 
     model: Annotated[Location, Mark.MODEL] = Field(min_length=1)
     """Model to extend: Hub ID, folder or run."""
-    output: LocalPath = Field(min_length=1)
-    """Folder for the extended model. It must be new or empty."""
+    output: Location = Field(min_length=1)
+    """Folder or URI for the extended model. It must be new or empty."""
     revision: str | None = None
     """Branch, tag or commit on the Hub."""
     trust_remote_code: bool = False

@@ -26,6 +26,8 @@ from raylm.evaluation.candidates import Candidate
 from raylm.inference.backends.client import strip_url_secrets
 from raylm.inference.fingerprint import RULES_VERSION
 from raylm.runs.fingerprint import Model, fingerprint_content, fingerprint_engine_files, fingerprint_template
+from raylm.runs.outputs import parse_output
+from raylm.storage.files import get_user_cache
 from raylm.storage.filesystem import as_data_error
 from raylm.storage.urls import hide_secrets
 from raylm.utils.keys import compute_key
@@ -92,6 +94,12 @@ class EvaluationCache:
         return self._entries.setdefault(entry.folder, entry)
 
 
+def locate_work_folder(output: str) -> Path:
+    """Returns the folder for an evaluation's cache and datasets. Files in object storage can't grow line by line."""
+    folder = parse_output(output)
+    return folder if isinstance(folder, Path) else get_user_cache("evaluations")
+
+
 @contextmanager
 def open_cache(config: EvaluateConfig) -> Iterator[EvaluationCache]:
     """Yields the cache. If the block succeeds, its served answers replace the last finished evaluation's answers.
@@ -99,7 +107,7 @@ def open_cache(config: EvaluateConfig) -> Iterator[EvaluationCache]:
     Raises:
         RunDirError: An earlier attempt left a server's answers, and `resume` isn't set.
     """
-    root = Path(config.output).expanduser() / ".cache"
+    root = locate_work_folder(config.output) / ".cache"
     models = [strip_url_secrets(model or "") for model in (config.model, config.against)]
     folder = root / compute_key(models, hide_secrets(config.model_dump(mode="json", include=_SAME_EVALUATION)))
     unfinished = folder / "unfinished"

@@ -7,7 +7,6 @@ A run's near duplicates are stored next to its results, so `--compare` needs nei
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
-from pathlib import Path
 
 from pydantic import TypeAdapter, ValidationError
 
@@ -19,8 +18,8 @@ from raylm.evaluation.results import Results
 from raylm.evaluation.statistics import METRICS, MIN_ROWS
 from raylm.evaluation.training_rows import convert_questions, convert_rows, search_training_rows
 from raylm.models.resolved import Ancestor
-from raylm.storage.files import write_atomically
 from raylm.storage.filesystem import format_path
+from raylm.storage.remote_path import AnyPath, retry, write_file
 
 DUPLICATES_FILE = "near-duplicates.json"
 
@@ -75,7 +74,9 @@ _Stored = dict[str, list[tuple[str, NearDuplicates]]]
 _JSON = TypeAdapter(_Stored)
 
 
-def store_near_duplicates(config: EvaluateConfig, runs: Sequence[Ancestor], jobs: Sequence[Job], folder: Path) -> None:
+def store_near_duplicates(
+    config: EvaluateConfig, runs: Sequence[Ancestor], jobs: Sequence[Job], folder: AnyPath
+) -> None:
     """Searches every stage's training data for each job's rows, unless the results in `folder` were already checked."""
     stored = _read_stored(folder)
     pending = {}
@@ -88,10 +89,10 @@ def store_near_duplicates(config: EvaluateConfig, runs: Sequence[Ancestor], jobs
     searches = [(format_path(run.location), search_training_rows(run, pending, config.cluster_address)) for run in runs]
     for name in pending:
         stored[name] = [(location, found[name]) for location, found in searches]
-    write_atomically(folder / DUPLICATES_FILE, _JSON.dump_json(stored))
+    retry(write_file, folder / DUPLICATES_FILE, _JSON.dump_json(stored))
 
 
-def read_near_duplicates(folders: Mapping[str, Path], models: Mapping[str, Results]) -> DuplicatesByTask:
+def read_near_duplicates(folders: Mapping[str, AnyPath], models: Mapping[str, Results]) -> DuplicatesByTask:
     """Reads the near duplicates stored with each model's results, for use as `DuplicateReport.rows`.
 
     Both mappings are keyed by model name.
@@ -133,7 +134,7 @@ def summarize_without_duplicates(
     return DuplicateReport(rows, [result for result in reduced if result.task in reduced_tasks], too_few)
 
 
-def _read_stored(folder: Path) -> _Stored:
+def _read_stored(folder: AnyPath) -> _Stored:
     try:
         return _JSON.validate_json((folder / DUPLICATES_FILE).read_bytes())
     except (FileNotFoundError, ValidationError):

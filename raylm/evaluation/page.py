@@ -26,9 +26,10 @@ from raylm.reports.pages.render import render, write_report
 from raylm.reports.run_evaluation import RunEvaluation, ShownAnswers, ShownVerdict
 from raylm.reports.run_report import update_run_report
 from raylm.runs.events import read_start_time
+from raylm.runs.outputs import stage_output
 from raylm.runs.run_dir import HELD_OUT_FILE
 from raylm.storage.files import write_atomically
-from raylm.storage.remote_path import parse_path, to_location
+from raylm.storage.remote_path import AnyPath, parse_path, to_location
 
 logger = logging.getLogger(__name__)
 
@@ -61,8 +62,8 @@ _JSON = TypeAdapter(EvaluationReport)
 
 
 def write_evaluation_report(
-    output: Path, results: Sequence[TaskResult], models: Mapping[str, Results], duplicates: DuplicateReport
-) -> Path:
+    output: AnyPath, results: Sequence[TaskResult], models: Mapping[str, Results], duplicates: DuplicateReport
+) -> AnyPath:
     """Writes report.json and report.html to their own folder in `output`, and returns the HTML file's path."""
     results = [*results, *duplicates.labeled_results]
     report = EvaluationReport(
@@ -74,9 +75,11 @@ def write_evaluation_report(
         near_duplicates=duplicates.examples,
     )
     folder = output / name_folder(f"report-{'-vs-'.join(reversed(report.models))}", report)
-    folder.mkdir(exist_ok=True)
-    write_atomically(folder / REPORT_DATA_FILE, _JSON.dump_json(report))
-    return write_report(folder, f"Evaluation of {report.models[-1]}", render(TEMPLATE, report=report))
+    with stage_output(folder, may_exist=True) as staged:
+        staged.mkdir(exist_ok=True)
+        write_atomically(staged / REPORT_DATA_FILE, _JSON.dump_json(report))
+        page = write_report(staged, f"Evaluation of {report.models[-1]}", render(TEMPLATE, report=report))
+    return folder / page.name
 
 
 def read_evaluation_report(folder: Path) -> EvaluationReport:
@@ -92,7 +95,7 @@ def add_evaluation_to_run(
     model: ResolvedModel,
     results: Sequence[TaskResult],
     answers: Mapping[str, Sequence[Mapping[str, str]]],
-    report: Path,
+    report: AnyPath,
     files: Sequence[str] = (),
 ) -> None:
     """Saves the verdicts and each task's first answers in the run, if they compare it with its base model.
@@ -107,13 +110,16 @@ def add_evaluation_to_run(
     has_users_rows = bool(explicit.data or explicit.tasks or explicit.suite)
     first_answers = [_split_cells(cells) for rows in answers.values() for cells in rows[:_MAX_RUN_ANSWERS]]
     has_the_rows = not isinstance(run, Path) and list(files) == [to_location(run / HELD_OUT_FILE)]
+    link = ""
+    if isinstance(run, Path) and isinstance(report, Path):
+        link = os.path.relpath(report.resolve().parent, run)
     try:
         is_own_folder = isinstance(run, Path) and run.stat().st_uid == os.geteuid()
         evaluation = RunEvaluation(
             step=model.step,
             verdicts=_list_verdicts(results),
             answers=first_answers if is_own_folder or has_the_rows else [],
-            report=os.path.relpath(report.resolve().parent, run.resolve()) if isinstance(run, Path) else "",
+            report=link,
         )
         is_overwritten = read_start_time(run) != model.ancestors[0].started
         if (is_own_folder or not has_users_rows) and not is_overwritten:

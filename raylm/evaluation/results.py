@@ -9,6 +9,7 @@ from typing import TypedDict
 
 from raylm.errors import DataError
 from raylm.storage.files import write_atomically
+from raylm.storage.remote_path import AnyPath, parse_path, to_location
 from raylm.utils.keys import compute_key
 
 
@@ -60,9 +61,9 @@ def name_folder(label: str, *content: object) -> str:
     return re.sub(r"[^\w.-]+", "_", f"{label}-{compute_key(*content)[:8]}")
 
 
-def label_folders(folders: Sequence[Path]) -> dict[str, Path]:
+def label_folders(folders: Sequence[AnyPath]) -> dict[str, AnyPath]:
     """Returns one or two results folders by distinct names for their models."""
-    names = [re.sub(r"-[0-9a-f]{8}$", "", folder.resolve().name) for folder in folders]
+    names = [re.sub(r"-[0-9a-f]{8}$", "", parse_path(to_location(folder)).name) for folder in folders]
     if len(set(names)) < len(names):
         names = [f"old-{names[0]}", f"new-{names[1]}"]
     return dict(zip(names, folders, strict=True))
@@ -75,21 +76,21 @@ def write_results(folder: Path, results: Results) -> None:
         write_atomically(folder / f"{task}.jsonl", "".join(f"{json.dumps(line)}\n" for line in lines))
 
 
-def read_results(folder: Path, tasks: Sequence[str] = ()) -> dict[str, list[RowResult]]:
+def read_results(folder: AnyPath, tasks: Sequence[str] = ()) -> dict[str, list[RowResult]]:
     """Returns a model's results for the given tasks, or for every task in the folder by default.
 
     Raises:
         DataError: A results file is damaged, or no tasks are given and the folder has no results.
     """
-    files = [folder / f"{task}.jsonl" for task in tasks] or sorted(folder.glob("*.jsonl"))
+    files = [folder / f"{task}.jsonl" for task in tasks] or sorted(folder.glob("*.jsonl"), key=str)
     if not files:
         raise DataError(str(folder), "has no results (*.jsonl).", "Use a folder written by `raylm evaluate`.")
     return {file.name.removesuffix(".jsonl"): _read_lines(file) for file in files}
 
 
-def _read_lines(file: Path) -> list[RowResult]:
+def _read_lines(file: AnyPath) -> list[RowResult]:
     lines: list[RowResult] = []
-    *texts, incomplete_line = file.read_text(encoding="utf-8").split("\n")
+    *texts, incomplete_line = file.read_bytes().decode().split("\n")
     if incomplete_line:
         raise DataError(str(file), "is damaged: its last line is incomplete.", "Run the same `raylm evaluate` again.")
     for number, text in enumerate(texts, 1):

@@ -6,7 +6,6 @@ Each model's results and each report get a folder that's named after its content
 import logging
 from collections.abc import Sequence
 from dataclasses import dataclass
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 from raylm.cluster.connection import connect_when_needed
@@ -45,14 +44,16 @@ from raylm.evaluation.report import (
     summarize_results,
 )
 from raylm.evaluation.results import Results, label_folders, name_folder, read_results, write_results
-from raylm.evaluation.settings import add_exported_system, add_run_defaults
+from raylm.evaluation.settings import add_exported_system, add_run_defaults, choose_output
 from raylm.evaluation.statistics import check_metrics
 from raylm.evaluation.tasks import load_tasks
 from raylm.evaluation.verdicts import Check, Verdict
 from raylm.inference.backends.client import strip_url_secrets
 from raylm.inference.launch import count_local_cpus
+from raylm.runs.outputs import stage_output
 from raylm.runs.resolve import resolve_models
 from raylm.storage.filesystem import as_data_error, format_path
+from raylm.storage.remote_path import AnyPath, make_folder, parse_path, to_location
 from raylm.utils.display import ReadableResult, shorten_paths
 
 if TYPE_CHECKING:
@@ -68,7 +69,7 @@ class EvaluationResult(ReadableResult):
     Attributes:
         results: One for each task and metric.
         folders: Model -> folder with a file for each task.
-        report: Path of the HTML report.
+        report: Path or URI of the HTML report.
         completions: Task -> completions or choices of the models side by side, mistakes and large changes first.
         unused: Task -> model -> rows without a result.
         check: Whether the new model is not worse, as for `--fail-if worse`.
@@ -107,7 +108,7 @@ class EvaluationResult(ReadableResult):
         tasks = list(dict.fromkeys(result.task for result in self.results))
         rows = []
         for model, folder in self.folders.items():
-            for task, lines in read_results(Path(folder), tasks).items():
+            for task, lines in read_results(parse_path(folder), tasks).items():
                 rows += [{"model": model, "task": task, **line} for line in lines]
         return pd.DataFrame(rows)
 
@@ -128,6 +129,7 @@ def run_evaluation(explicit: EvaluateConfig) -> EvaluationResult:
     names = [str(plan.model or strip_url_secrets(plan.config.model)) for plan in reversed(plans)]
     logger.info("preparing to evaluate %s", " against ".join(names))
     config = add_run_defaults(resolve_models(explicit), plans[-1])
+    output = choose_output(config, plans[-1].model)
 
     # Read all rows. A dataset's prompts depend on the new model's chat template and system prompt.
     jobs = read_task_jobs(config)
@@ -150,7 +152,7 @@ def run_evaluation(explicit: EvaluateConfig) -> EvaluationResult:
     candidates = plan_candidates(config, explicit, candidates, jobs)
     judge = Judge(config, jobs) if config.judge else None
     with as_data_error(config.output, "written"):
-        Path(config.output).expanduser().mkdir(parents=True, exist_ok=True)
+        make_folder(output)
 
     # Compute what isn't cached, one model at a time.
     num_cpus = max(count_local_cpus(config), count_local_cpus(config.judge or config))
@@ -159,7 +161,8 @@ def run_evaluation(explicit: EvaluateConfig) -> EvaluationResult:
         results = [measurement.run() for measurement in measurements]
         if judge:
             judge.add_wins(results[0], results[1], cache)
-        folders = [_save_results(config, model, jobs, rows) for model, rows in zip(candidates, results, strict=True)]
+        scored = zip(candidates, results, strict=True)
+        folders = [_save_results(config, output, model, jobs, rows) for model, rows in scored]
 
     check_patterns(jobs, results, format_path(str(folders[-1])))
     tasks = [job.name for job in jobs]
@@ -167,7 +170,7 @@ def run_evaluation(explicit: EvaluateConfig) -> EvaluationResult:
     if new_model := plans[-1].model:
         shown = [*comparison.results, *comparison.near_duplicates.labeled_results]
         files = [source.path for source in config.data]
-        add_evaluation_to_run(explicit, new_model, shown, comparison.completions, Path(comparison.report), files)
+        add_evaluation_to_run(explicit, new_model, shown, comparison.completions, parse_path(comparison.report), files)
     return comparison
 
 
@@ -180,7 +183,11 @@ def check_evaluation(config: EvaluateConfig) -> None:
 
 
 def compare_folders(
-    paths: Sequence[Path], metrics: Sequence[str] = (), tasks: Sequence[str] = (), *, uses_near_duplicates: bool = True
+    paths: Sequence[AnyPath],
+    metrics: Sequence[str] = (),
+    tasks: Sequence[str] = (),
+    *,
+    uses_near_duplicates: bool = True,
 ) -> EvaluationResult:
     """Compares results without loading a model, and writes the report next to the last folder.
 
@@ -198,17 +205,20 @@ def compare_folders(
     check_metrics(metrics, {result.metric for result in results})
     duplicates = summarize_without_duplicates(near_duplicates, models, results, metrics)
     report = write_evaluation_report(paths[-1].parent, results, models, duplicates)
-    locations = {name: str(folder) for name, folder in folders.items()}
+    locations = {name: to_location(folder) for name, folder in folders.items()}
     unused = find_unused(models)
     check = check_results(results, unused)
-    return EvaluationResult(results, locations, str(report), collect_answers(models), unused, check, duplicates)
+    return EvaluationResult(results, locations, to_location(report), collect_answers(models), unused, check, duplicates)
 
 
-def _save_results(config: EvaluateConfig, candidate: Candidate, jobs: Sequence[Job], results: Results) -> Path:
+def _save_results(
+    config: EvaluateConfig, output: AnyPath, candidate: Candidate, jobs: Sequence[Job], results: Results
+) -> AnyPath:
     """Writes a model's results and the rows that nearly repeat its training rows. Returns their folder."""
     ancestors = candidate.plan.model.ancestors if candidate.plan.model else ()
-    folder = Path(config.output).expanduser() / name_folder(candidate.name, results, [run.started for run in ancestors])
-    write_results(folder, results)
+    folder = output / name_folder(candidate.name, results, [run.started for run in ancestors])
+    with stage_output(folder, may_exist=True) as staged:
+        write_results(staged, results)
     if config.find_near_duplicates and ancestors:
         store_near_duplicates(config, ancestors, jobs, folder)
     return folder

@@ -5,20 +5,24 @@ import json
 import logging
 import shlex
 
-from raylm.cluster.ray_jobs import warn_about_job_files
+from raylm.cluster.ray_jobs import check_outlasts_job, warn_about_job_files
 from raylm.config.evaluation import EvaluateConfig
 from raylm.config.rollout import RewardSources
 from raylm.config.train import TrainConfig
 from raylm.data.dataset import Use, open_dataset
 from raylm.data.schema import MESSAGE_LISTS
 from raylm.data.tokenization.source import TokenizerSource
-from raylm.errors import ConfigError, DataError
+from raylm.errors import ConfigError, DataError, StorageError
 from raylm.inference.plan import EnginePlan
 from raylm.inference.reading import INHERITED_SETTINGS, read_like_run
 from raylm.models.files.export_record import find_record
+from raylm.models.resolved import ResolvedModel
+from raylm.runs.outputs import check_uploads, parse_output
 from raylm.runs.run_dir import CONFIG_FILE
 from raylm.runs.storage import open_existing_run
 from raylm.runs.untrusted import check_locations
+from raylm.storage.filesystem import get_scheme, join_url, with_key
+from raylm.storage.remote_path import AnyPath
 from raylm.user_code.imports import is_object_name
 
 logger = logging.getLogger(__name__)
@@ -45,6 +49,32 @@ def add_run_defaults(config: EvaluateConfig, plan: EnginePlan) -> EvaluateConfig
     if not config.data:
         return _add_validation_set(config, run)
     return read_like_run(config, plan.record, as_prompts=bool(config.rewards) and not (config.tasks or config.suite))
+
+
+def choose_output(config: EvaluateConfig, model: ResolvedModel | None) -> AnyPath:
+    """Returns where the results go. A run in a bucket gets them by default, so that they outlast the cluster.
+
+    Results contain the rows, and the bucket may be a stranger's, so that only happens if the rows are public or already
+    in that bucket.
+    """
+    is_default = "output" not in config.model_fields_set
+    if is_default and model and model.run and get_scheme(model.run):
+        uri = join_url(model.run, "evals")
+        has_other_rows = any(with_key(source.path, "") != with_key(uri, "") for source in config.data)
+        has_own_tasks = config.task_data or any(task.endswith((".yaml", ".yml")) for task in config.tasks)
+        if has_other_rows or has_own_tasks:
+            message = "The results stay on this machine, since they contain rows from outside the run's bucket. "
+            logger.warning("%sTo store them with the run, set output=%s.", message, shlex.quote(uri))
+        else:
+            try:
+                check_uploads(parse_output(uri))
+                return parse_output(uri)
+            except StorageError as error:
+                logger.warning("The results stay on this machine. %s %s", error.where, error.problem)
+    check_outlasts_job(config.output, "output", is_default=is_default)
+    output = parse_output(config.output)
+    check_uploads(output)
+    return output
 
 
 def add_exported_system(config: EvaluateConfig, tokenizer_folder: str | None) -> EvaluateConfig:

@@ -1,8 +1,8 @@
 """Exports a run's model in Transformers format, and its adapter in PEFT format.
 
 Every export is made from a checkpoint, on the CPU. `export_checkpoint` writes the files, and reads them back to compare
-them with the trained weights (read_back.py). `raylm export` calls it through `export_run`; runs and sweeps call it
-through training/launch/export_task.py.
+them with the trained weights (read_back.py). Runs, sweeps and `raylm export` call it through
+training/launch/export_task.py.
 """
 
 import logging
@@ -20,9 +20,8 @@ from torch import Tensor, nn
 from raylm.cluster.ray_jobs import exclude_from_uploads
 from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
-from raylm.config.trainer import ExportConfig
 from raylm.data.templates.resolve import AUTO, find_end_tokens, load_chat_template
-from raylm.errors import CheckpointError, ModelError, RaylmError
+from raylm.errors import CheckpointError, ModelError
 from raylm.exporting.read_back import (
     TrainedModel,
     export_and_read_back,
@@ -30,7 +29,7 @@ from raylm.exporting.read_back import (
     read_back_adapter,
     warn_if_unreadable,
 )
-from raylm.exporting.save import check_output_folder, export_adapter, resolve_export_dtype
+from raylm.exporting.save import export_adapter, resolve_export_dtype
 from raylm.exporting.shards import iterate_merged_tensors, iterate_unique_tensors
 from raylm.exporting.weight_change import sample_tensors
 from raylm.models.files.export_record import DatasetLayout, ExportRecord
@@ -43,7 +42,6 @@ from raylm.models.tokenizer import load_tokenizer
 from raylm.models.vision import write_image_options
 from raylm.objectives.module import LossModule
 from raylm.reports.model_card import write_model_card
-from raylm.reports.run_report import update_run_report
 from raylm.runs.attempts import find_first_comparable_step, pin_defaults
 from raylm.runs.checkpoints.averages import WEIGHT_KINDS, read_trained_weight
 from raylm.runs.checkpoints.layout import (
@@ -51,21 +49,19 @@ from raylm.runs.checkpoints.layout import (
     find_checkpoint,
     find_newest_step,
     format_checkpoint_name,
+    format_export_command,
     list_checkpoints,
     read_meta,
     select_best_checkpoint,
 )
 from raylm.runs.checkpoints.reader import SavedState
 from raylm.runs.checkpoints.state import State, check_weight_shapes
-from raylm.runs.events import ExportProgress, Send, append_event, read_start_time
+from raylm.runs.events import ExportProgress, Send, read_start_time
 from raylm.runs.fingerprint import fingerprint_export_inputs
 from raylm.runs.metrics import read_metrics
-from raylm.runs.progress import watch_export
-from raylm.runs.resolve import find_exported_step
 from raylm.runs.run_dir import CONFIG_FILE, RunDir, check_run_format, dump_stored_settings
 from raylm.runs.storage import store_model
 from raylm.runs.untrusted import check_locations, replace_model_trust
-from raylm.runs.worker_log import log_to_events
 from raylm.storage.locks import work_folder
 from raylm.storage.remote_path import AnyPath
 from raylm.utils.display import ReadableResult
@@ -139,36 +135,6 @@ class ExportResult(ReadableResult):
     """Fraction of the fine-tuning update preserved in the export, from 0 to 1. None if it can't be measured."""
 
 
-def export_run(
-    run: RunDir,
-    step: int | str | None = None,
-    *,
-    output: Path | None = None,
-    trust_remote_code: bool = False,
-    dtype: str | None = None,
-) -> ExportResult:
-    """Exports one of a run's checkpoints. See `raylm.export` for the settings."""
-    if output:
-        check_output_folder(output)
-    if step is None:
-        step = find_exported_step(run.store)
-    config, checkpoint = read_export_source(run, step, trust_remote_code=trust_remote_code)
-    if step == "best":
-        _warn_about_unsaved_best(config, run, read_meta(checkpoint))
-    if dtype is not None:
-        export = load_config(ExportConfig, {**dict(config.export), "dtype": dtype})
-        config = config.replace({"export": export})
-    send = partial(append_event, run.path)
-    with watch_export(run.path), log_to_events(send, rank=0, is_driver=True):
-        result = export_checkpoint(config, run, checkpoint, output, send=send)
-    if not output:
-        try:
-            update_run_report(run.uri or str(run.path))
-        except (RaylmError, OSError, ValueError) as error:
-            logger.warning("The model was exported, but the run's report couldn't be updated: %s", error)
-    return result
-
-
 def read_export_source(
     run: RunDir, step: int | str | None, *, trust_remote_code: bool, named: object = ()
 ) -> tuple[TrainConfig, AnyPath]:
@@ -199,11 +165,11 @@ def select_checkpoint(config: TrainConfig, run: RunDir) -> AnyPath | None:
     if config.exports_best and best is None:
         logger.warning("Exporting the last checkpoint instead of the best one: none has a finite checkpoint.metric.")
     if best:
-        _warn_about_unsaved_best(config, run, best)
+        warn_about_unsaved_best(config, run, best)
     return run.checkpoints / format_checkpoint_name((best or metas[-1]).step)
 
 
-def _warn_about_unsaved_best(config: TrainConfig, run: RunDir, best: CheckpointMeta) -> None:
+def warn_about_unsaved_best(config: TrainConfig, run: RunDir, best: CheckpointMeta) -> None:
     """Warns if a step beat the best checkpoint. That can happen with `keep_best=false`, or at a preemption."""
     assert best.score is not None
     first_step = max(1, find_first_comparable_step(best.attempts))
@@ -282,9 +248,10 @@ def _check_disk_space(
         if temporary_bytes:
             problem += f" That includes {temporary_bytes / 1e6:,.1f} MB of temporary files."
         if output:
-            raise ModelError(str(output.parent), problem, "Free up disk space, or choose an output on a larger disk.")
-        action = "free up disk space or point HF_HOME to a larger disk" if run.uri else "free up disk space"
-        remedy = f"The checkpoint is complete: {action}, then run `raylm export {run.store} --step {step}`."
+            remedy = "Free up disk space, or choose an output on a larger disk. For a URI, point HF_HOME to one."
+            raise ModelError(str(output.parent), problem, remedy)
+        action = "free up disk space or point that node's HF_HOME to a larger disk" if run.uri else "free up disk space"
+        remedy = f"The checkpoint is complete: {action}, then run `{format_export_command(run.store, step)}`."
         raise ModelError(str(run.path), problem, remedy)
 
 

@@ -11,7 +11,9 @@ from raylm.exporting.gguf_tokenizer import NeedsConverterError
 from raylm.exporting.gguf_writer import check_gguf_architecture, check_gguf_target, write_gguf
 from raylm.exporting.source import resolve_dequantized_folder
 from raylm.models.files.export_record import find_record
+from raylm.runs.outputs import stage_output
 from raylm.runs.resolve import resolve_model
+from raylm.storage.remote_path import AnyPath, read_file_size, to_location
 from raylm.utils.display import ReadableResult
 
 logger = logging.getLogger(__name__)
@@ -33,13 +35,14 @@ class GgufResult(ReadableResult):
     num_bytes: int
 
 
-def run_gguf_export(model: str, file: Path, gguf_type: str) -> GgufResult:
+def run_gguf_export(model: str, output: AnyPath, gguf_type: str) -> GgufResult:
     """Writes a run, a folder or a Hub model as a GGUF file. Implements `raylm.export_gguf`.
 
     Args:
         gguf_type: One of GGUF_TYPES, or `auto` for the first of bf16, f16 and f32 that keeps the fine-tuning update.
     """
-    check_gguf_target(file, "bf16" if gguf_type == "auto" else gguf_type)
+    check_gguf_target(output, gguf_type)
+    file = output if isinstance(output, Path) else Path(output.name)  # for suggested commands, which can't use a URI
     resolved = resolve_model(model, for_publishing=True)
     logger.info("converting %s", resolved)
     try:
@@ -47,12 +50,13 @@ def run_gguf_export(model: str, file: Path, gguf_type: str) -> GgufResult:
         safe_types = _list_safe_types(folder)
         if gguf_type == "auto":
             gguf_type = safe_types[0]
-        write_gguf(folder, file, gguf_type)
+        with stage_output(output) as staged:
+            write_gguf(folder, staged, gguf_type)
     except NeedsConverterError as error:
         raise ModelError(error.where, error.problem, _suggest_converter(error.where, file, gguf_type)) from None
     if gguf_type not in safe_types:
         logger.warning(_suggest_check(model, file, gguf_type))
-    return GgufResult(str(file), gguf_type, file.stat().st_size)
+    return GgufResult(to_location(output), gguf_type, read_file_size(output))
 
 
 def _list_safe_types(folder: Path) -> list[str]:

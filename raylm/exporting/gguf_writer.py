@@ -21,7 +21,9 @@ from raylm.models.files.weight_files import list_weight_files, read_headers
 from raylm.models.load import check_not_quantized, load_model_config
 from raylm.models.rope import get_max_positions, get_original_positions
 from raylm.models.tokenizer import load_tokenizer
+from raylm.runs.outputs import check_uploads
 from raylm.storage.locks import work_folder
+from raylm.storage.remote_path import AnyPath
 
 if TYPE_CHECKING:
     import numpy as np
@@ -160,19 +162,20 @@ def check_gguf_architecture(config: ModelConfig) -> None:
     _find_architecture(load_model_config(config), config.path)
 
 
-def check_gguf_target(file: Path, gguf_type: str) -> None:
+def check_gguf_target(file: AnyPath, gguf_type: str) -> None:
     """Checks that a GGUF file can be written.
 
     Raises:
         ModelError: The file exists, its folder is missing or the type is unknown.
-        RunDirError: The file would be deleted with a Ray job.
+        RunDirError: The file would be deleted with a Ray job, or its bucket can't be written.
     """
-    check_outlasts_job(file, "output")
-    if gguf_type not in GGUF_TYPES:
+    check_outlasts_job(str(file), "output")
+    if gguf_type not in (*GGUF_TYPES, "auto"):
         raise ModelError(f"type={gguf_type}", "is not a supported GGUF type.", suggest_name(gguf_type, GGUF_TYPES))
-    if file.exists():
+    if file.is_file() or file.is_dir():
         raise ModelError(str(file), "already exists.", "Delete it, or choose another name.")
-    if not file.parent.is_dir():
+    check_uploads(file.parent)
+    if isinstance(file, Path) and not file.parent.is_dir():
         raise ModelError(str(file.parent), "is not a folder.", "Create it, or choose another name.")
 
 

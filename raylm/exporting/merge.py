@@ -2,7 +2,7 @@
 
 import os
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -30,7 +30,9 @@ from raylm.models.lora.base_model import check_adapter_base, check_named_base, s
 from raylm.models.lora.files import changes_base_weights
 from raylm.models.lora.load import attach_adapter, load_exact_weights, read_peft_config
 from raylm.models.tokenizer import load_tokenizer
+from raylm.runs.outputs import stage_output
 from raylm.runs.resolve import resolve_model
+from raylm.storage.remote_path import AnyPath, to_location
 from raylm.utils.display import ReadableResult
 
 if TYPE_CHECKING:
@@ -58,7 +60,13 @@ class MergeResult(ReadableResult):
     kept_ratio: float | None
 
 
-def run_merge(location: str | Path, output: Path, base: str | None, dtype: str = "auto") -> MergeResult:
+def check_merge(output: AnyPath, dtype: str) -> None:
+    """Raises RaylmError if the output is occupied or the type is unknown."""
+    check_output_folder(output)
+    load_config(ExportConfig, {"dtype": dtype})
+
+
+def run_merge(location: str | Path, output: AnyPath, base: str | None, dtype: str = "auto") -> MergeResult:
     """Merges an adapter and saves the model, using the adapter's tokenizer if it has one.
 
     Args:
@@ -70,8 +78,13 @@ def run_merge(location: str | Path, output: Path, base: str | None, dtype: str =
     Raises:
         RaylmError: The adapter can't be merged or saved.
     """
-    check_output_folder(output)
-    load_config(ExportConfig, {"dtype": dtype})
+    check_merge(output, dtype)
+    with stage_output(output) as folder:
+        result = _merge(location, folder, base, dtype)
+    return replace(result, output=to_location(output))
+
+
+def _merge(location: str | Path, output: Path, base: str | None, dtype: str) -> MergeResult:
     source = resolve_model(os.fspath(location), for_publishing=True)
     location = source.adapter or source.name
     adapter = fetch_adapter(location)

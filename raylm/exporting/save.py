@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 
 import torch
 
-from raylm.cluster.ray_jobs import IGNORE_FILE, check_outlasts_job
+from raylm.cluster.ray_jobs import check_outlasts_job
 from raylm.config.shared import ModelConfig
 from raylm.errors import ModelError, first_line
 from raylm.exporting.shards import iterate_unique_tensors, write_model
@@ -29,6 +29,8 @@ from raylm.models.lora.base_model import BASE_FILE, sample_base
 from raylm.models.template_defaults import remove_default_system
 from raylm.models.tokenizer import load_tokenizer
 from raylm.models.vision import PROCESSOR_FILES, accepts_images
+from raylm.runs.outputs import check_uploads, is_occupied
+from raylm.storage.remote_path import AnyPath
 from raylm.utils.dtypes import DTYPES
 
 if TYPE_CHECKING:
@@ -183,9 +185,10 @@ def _make_generation_config(
     return generation_config
 
 
-def check_output_folder(target: Path) -> None:
-    """Raises ModelError if the folder exists and is not empty, and RunDirError if it would be deleted with a Ray
-    job."""
-    check_outlasts_job(target, "output")
-    if target.exists() and (not target.is_dir() or any(path.name != IGNORE_FILE for path in target.iterdir())):
-        raise ModelError(str(target), "exists and is not an empty folder.", "Choose another output.")
+def check_output_folder(target: AnyPath) -> None:
+    """Raises ModelError if a folder or URI isn't empty, and RunDirError if it would be deleted with a Ray job or its
+    bucket can't be written."""
+    check_outlasts_job(str(target), "output")
+    if is_occupied(target):
+        raise ModelError(str(target), "exists and is not an empty folder.", "Delete it, or choose another output.")
+    check_uploads(target)

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from raylm.errors import DataError
 from raylm.storage.filesystem import BUFFER_BYTES, format_path, get_scheme
-from raylm.storage.remote_path import AnyPath, RemotePath, copy_file, parse_path, retry, to_location
+from raylm.storage.remote_path import AnyPath, RemotePath, parse_path, to_location
 from raylm.storage.streams import open_object
 from raylm.storage.urls import hide_secrets, to_local_path
 
@@ -61,19 +61,6 @@ def write_output(path: Path, rows: Iterable[dict[str, Any]]) -> None:
         raise DataError(str(path), f"cannot be written: {error.strerror or error}.", "Free up disk space.") from None
     finally:
         partial.unlink(missing_ok=True)
-
-
-def upload_output(file: Path, target: RemotePath) -> None:
-    """Moves a finished output file to object storage. Raises StorageError if the upload keeps failing."""
-    earlier = target.read_version() if retry(target.is_file) else None
-    try:
-        retry(copy_file, file, target)
-    except BaseException:
-        # Arrow can't abort an upload, and publishes what it has so far.
-        if target.is_file() and target.read_version() != earlier:
-            target.delete()
-        raise
-    file.unlink()
 
 
 def read_output_dataset(output: str) -> "ray.data.Dataset":

@@ -39,7 +39,7 @@ class RunEvaluation(BaseModel):
     verdicts: list[ShownVerdict]
     answers: list[ShownAnswers]
     report: str
-    """The full report's folder, relative to the run so that both can move together. Empty for a run in a bucket."""
+    """The full report's folder, relative to the run so that both can move together. Empty if either is in a bucket."""
 
 
 class _StoredObjective(BaseModel):

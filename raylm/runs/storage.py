@@ -17,17 +17,16 @@ from functools import partial
 from pathlib import Path
 
 from raylm.errors import RunDirError
-from raylm.models.files.download import MODEL_CONFIGS
 from raylm.models.files.licenses import list_licenses
 from raylm.runs.attempts import ATTEMPTS_FILE
 from raylm.runs.events import EVENTS_FILE
 from raylm.runs.metrics import METRICS_FILE
+from raylm.runs.outputs import upload_output
 from raylm.runs.run_dir import HISTORY_NAMES, MARKER, RunDir, clear_working_copy, delete_model
 from raylm.storage.files import get_user_cache, write_atomically
 from raylm.storage.locks import lock_file, work_folder
 from raylm.storage.remote_path import (
     RemotePath,
-    copy_file,
     delete_path,
     parse_path,
     retry,
@@ -171,19 +170,15 @@ def upload_history(run: RunDir) -> None:
 
 
 def store_model(run: RunDir, folder: Path) -> str:
-    """Moves an exported model or adapter to the run's storage, and returns where it is. Its configuration goes last,
-    so a partial upload can't be loaded."""
+    """Moves an exported model or adapter to the run's storage, and returns where it is."""
     target = run.store / folder.name
-    if run.uri:
+    if isinstance(target, RemotePath):
         retry(check_ownership, run)
         retry(delete_model, target)
         for file in (folder / "README.md", *list_licenses(folder)):
             if retry((target / file.name).is_file):  # the user has written it
                 delete_path(file)
-        files = [path for path in folder.rglob("*") if path.is_file()]
-        for file in sorted(files, key=lambda path: path.name in MODEL_CONFIGS):
-            retry(check_ownership, run)
-            retry(copy_file, file, target / file.relative_to(folder).as_posix())
+        upload_output(folder, target, partial(check_ownership, run))
         delete_path(folder)
     return to_location(target)
 

@@ -11,7 +11,6 @@ from raylm.cluster.ray_jobs import check_outlasts_job
 from raylm.errors import ConfigError
 from raylm.sdk.calls import api_function
 from raylm.sdk.keywords import DEFAULT, Data, Model, Reward, Source, drop_defaults
-from raylm.storage.urls import to_local_path
 
 if TYPE_CHECKING:
     from raylm.config.evaluation import EvaluateConfig
@@ -208,7 +207,7 @@ def evaluate(
         metrics: Such as `exact_match` or `chrf`. Default: accuracy for tasks, and the loss for data.
         rewards: Functions or reward models that score generated answers to `data`, as in `train`.
         judge: A model or a server's URL that picks the better answer to each row of `data`, or its settings.
-        output: Folder for the results. Default: runs/evals.
+        output: Folder or URI for the results. Default: runs/evals, or usually RUN/evals for a run in a bucket.
         system: System prompt for conversations that have none. Default: the one from training.
         max_tokens: Maximum tokens per generated answer. Default: a task's own limit, otherwise as in `generate`.
         max_rows: Maximum rows per task or dataset.
@@ -250,12 +249,13 @@ def evaluate(
         **settings,
     )
     loaded = load_with_objects(EvaluateConfig, config, overrides, keywords)
-    check_outlasts_job(loaded.config.output, "output", is_default="output" not in loaded.config.model_fields_set)
+    if "output" in loaded.config.model_fields_set:
+        check_outlasts_job(loaded.config.output, "output")
+    from raylm.evaluation.cache import locate_work_folder
     from raylm.evaluation.run import check_evaluation, run_evaluation
 
     loaded.check_without_rows(check_evaluation)
-    job = loaded.config
-    with snapshot_for_results(loaded, f"{job.output}/results", is_shared=True) as saved:
+    with snapshot_for_results(loaded, f"{locate_work_folder(loaded.config.output)}/results", is_shared=True) as saved:
         return run_evaluation(saved)
 
 
@@ -277,9 +277,10 @@ def compare(old: str | Path, new: str | Path, metrics: str | Sequence[str] = ())
         print(raylm.compare("runs/evals/base-5d41402a", "runs/evals/mine-7d793037"))
     """
     from raylm.evaluation.run import compare_folders
+    from raylm.runs.outputs import parse_output
 
     names = [metrics] if isinstance(metrics, str) else metrics
-    return compare_folders([to_local_path(old), to_local_path(new)], names)
+    return compare_folders([parse_output(old), parse_output(new)], names)
 
 
 def _refuse_overrides_as_prompts(prompts: object) -> None:

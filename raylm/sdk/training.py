@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING, Any, Literal
 
 from raylm.sdk.calls import api_function, shows_log
 from raylm.sdk.keywords import DEFAULT, Auto, Data, Model, Reward, Source, drop_defaults
-from raylm.storage.urls import to_local_path
 from raylm.utils.cores import count_cores
 
 if TYPE_CHECKING:
@@ -323,7 +322,7 @@ def export(
         run_dir: The run's folder or URI. The run may still be training.
         step: A number, `last`, or `best` (by `checkpoint.metric`). Default: the step that's already exported. If
             there is none, or training went on, the run's `export.which` decides.
-        output: A new local folder for the model, with any adapter merged in. The run keeps its own export and adapter.
+        output: A new folder or URI for the model, with any adapter merged in. The run keeps its own export and adapter.
         dtype: Overrides the run's `export.dtype`.
         trust_remote_code: Allows the model's own Python code to run. The run's stored setting isn't enough.
 
@@ -339,17 +338,18 @@ def export(
         print(raylm.export("runs/mine", "best").export_dir)
     """
     from raylm.runs.checkpoints.layout import check_not_checkpoint, find_checkpoint
+    from raylm.runs.outputs import parse_output
     from raylm.runs.run_dir import check_run_format
     from raylm.runs.storage import open_existing_run
 
-    folder = None if output is None else to_local_path(output).resolve()
+    folder = None if output is None else parse_output(output)
     with open_existing_run(os.fspath(run_dir)) as run:
         check_not_checkpoint(run.store)
         # export_run checks this again, but importing it takes seconds, because it imports torch.
         check_run_format(run.store)
         find_checkpoint(run.checkpoints, "last" if step is None else step)
         logger.info("preparing the export")
-        from raylm.exporting.checkpoint import export_run
+        from raylm.training.exports import export_run
 
         return export_run(run, step, output=folder, trust_remote_code=trust_remote_code, dtype=dtype)
 

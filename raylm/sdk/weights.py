@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import os
 from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from raylm.sdk.calls import api_function
 from raylm.sdk.keywords import DEFAULT, Data, Model, Source, drop_defaults
-from raylm.storage.urls import to_local_path
 
 if TYPE_CHECKING:
     from raylm.config.load import Overrides
@@ -29,7 +29,7 @@ def merge_adapter(
 
     Args:
         adapter: Folder or URI of a PEFT adapter.
-        output: Folder for the merged model.
+        output: Folder or URI for the merged model.
         base: The base model. Default: from the adapter's configuration.
         dtype: See `export.dtype`.
 
@@ -42,9 +42,13 @@ def merge_adapter(
     Example:
         raylm.merge_adapter("runs/mine/adapter", "merged")
     """
-    from raylm.exporting.merge import run_merge
+    from raylm.exporting.merge import check_merge, run_merge
+    from raylm.runs.outputs import parse_output
+    from raylm.training.exports import run_conversion
 
-    return run_merge(adapter, to_local_path(output), os.fspath(base) if base else None, dtype)
+    target = parse_output(output)
+    check_merge(target, dtype)
+    return run_conversion(partial(run_merge, dtype=dtype), target, location=adapter, base=base)
 
 
 @api_function
@@ -53,7 +57,7 @@ def export_gguf(model: Model, file: str | Path, type: str = "auto") -> GgufResul
 
     Args:
         model: Run directory, folder, URI or Hub ID.
-        file: The file to write.
+        file: The file or URI to write.
         type: `f32`, `f16`, `bf16`, `q8_0` or `q4_0`. `auto` is bf16, or the export's type if bf16 would lose updates.
 
     Returns:
@@ -66,8 +70,13 @@ def export_gguf(model: Model, file: str | Path, type: str = "auto") -> GgufResul
         raylm.export_gguf("runs/mine", "mine.gguf", "q8_0")
     """
     from raylm.exporting.gguf_export import run_gguf_export
+    from raylm.exporting.gguf_writer import check_gguf_target
+    from raylm.runs.outputs import parse_output
+    from raylm.training.exports import run_conversion
 
-    return run_gguf_export(os.fspath(model), to_local_path(file), type)
+    target = parse_output(file)
+    check_gguf_target(target, type)
+    return run_conversion(partial(run_gguf_export, gguf_type=type), target, model=model)
 
 
 @api_function
@@ -115,7 +124,7 @@ def extend_vocabulary(
         config: A model, as with `model`. Or settings: a YAML file, a mapping or a `VocabularyConfig`.
         overrides: More settings, as in `train`.
         model: Hub ID, folder, URI or run.
-        output: A new folder for the extended model.
+        output: A new folder or URI for the extended model.
         tokens: Strings that become one token each.
         special: Control tokens, such as `<|act|>`. They're hidden in answers, so use `tokens` for visible tags.
         corpus: Datasets to learn tokens from, as in `train`.

@@ -44,9 +44,9 @@ class Hosts:
         """
         self._call("ray.sh", *map(str, cpus), HEAD_OPTIONS=options, **variables)
 
-    def add_node(self, host: str, cpus: int) -> None:
+    def add_node(self, host: str, cpus: int, **variables: str) -> None:
         """Adds a host to the running Ray cluster."""
-        self._call("ray.sh", str(cpus), FIRST_HOST=host.removeprefix("h"))
+        self._call("ray.sh", str(cpus), FIRST_HOST=host.removeprefix("h"), **variables)
 
     def start(self, host: str, *command: str, **variables: str) -> subprocess.Popen[str]:
         """Starts a command on a host, in the folder of the checkout. variables: added to the environment."""

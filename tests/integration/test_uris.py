@@ -38,9 +38,9 @@ TAKE_URIS = {
     "generate": "model adapter speculation.model data.path data.image_folder output",
     "score": "model data.path data.image_folder output",
     "evaluate": "model adapter speculation.model against tokenizer data.path data.image_folder rewards.path "
-    "judge.model judge.adapter judge.speculation.model",
+    "judge.model judge.adapter judge.speculation.model output",
     "ui": "models",
-    "vocab extend": "model corpus.path corpus.image_folder",
+    "vocab extend": "model corpus.path corpus.image_folder output",
 }
 """The path settings that accept a URI. A new one must either handle URIs or be a LocalPath."""
 REFUSED = [
@@ -60,14 +60,11 @@ REFUSED = [
     "serve s3://b/a.yaml --dry-run",
     "serve model api_key_file=s3://b/a --dry-run",
     "generate model hello engine.tokenizer=s3://b/a",
-    "evaluate model output=s3://b/a",
-    "evaluate --compare s3://b/a s3://b/c",
-    "export model --gguf s3://b/a.gguf",
-    "adapter merge adapter --output s3://b/a",
-    "vocab extend model --special x --output s3://b/a",
     # What Path makes of a URI:
     "train run.yaml run.storage_path=s3:/b/a",
     "generate model hello output=s3:/b/a.jsonl",
+    "export model --gguf s3:/b/a.gguf",
+    "adapter merge adapter --output s3:/b/a",
     "report s3:/b/a",
     "runs s3:/b/a",
 ]
@@ -194,6 +191,10 @@ def test_run_is_trained_from_a_uri_and_used_on_another_machine(
     result = raylm.evaluate({"model": RUN, "sample_completions": 1})
     assert "<h4>base</h4>" in (stored / "report.html").read_text()
     assert (stored / "raylm-evaluation.json").is_file()
+    assert result.report.startswith(f"{RUN}/evals/report-")
+    assert parse_path(result.report).is_file()
+    assert set(result.rows_dataframe.model) == {"base", "one"}
+    assert raylm.compare(*result.folders.values()).report == result.report
     assert list(result.folders) == ["base", "one"]
     assert [rows["one"].problem for rows in result.near_duplicates.rows.values()] == [""]
     assert raylm.merge_adapter(f"{RUN}/adapter", "merged").base == BASE

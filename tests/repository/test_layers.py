@@ -70,7 +70,7 @@ TRAINING_STAGES = [
     ("score_name",),
     ("attempt",),
     ("planning",),
-    ("run",),
+    ("run", "exports"),
 ]
 STAGE = {
     package: {name: stage for stage, names in enumerate(stages) for name in names}

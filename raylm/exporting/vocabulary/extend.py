@@ -25,7 +25,9 @@ from raylm.models.files.weight_files import check_conversion
 from raylm.models.load import load_as_stored, read_stored_dtype
 from raylm.models.tokenizer import load_tokenizer
 from raylm.models.vocabulary import extend_embeddings, read_vocab_size
+from raylm.runs.outputs import parse_output, stage_output
 from raylm.runs.resolve import resolve_models
+from raylm.storage.remote_path import to_location
 from raylm.utils.display import ReadableResult
 
 logger = logging.getLogger(__name__)
@@ -60,7 +62,7 @@ def check_extension(config: VocabularyConfig) -> int:
         RaylmError: The output folder isn't empty or would be deleted with its Ray job, the corpus files are missing, or
             the model is missing or in an unsupported format.
     """
-    check_output_folder(Path(config.output).expanduser())
+    check_output_folder(parse_output(config.output))
     check_layout(open_dataset(config.corpus, Use.CORPUS, "the corpus setting").files, make_row_parser({}), SUPERVISED)
     model = resolve_models(config).base_model_config
     check_conversion(model)
@@ -73,7 +75,7 @@ def run_extension(config: VocabularyConfig) -> VocabularyResult:
     Raises:
         RaylmError: The settings, model or data can't be used.
     """
-    output = Path(config.output).expanduser()
+    output = parse_output(config.output)
     config = config.replace({"revision": resolve_commit(config.model, config.revision)})
     old_vocab_size = check_extension(config)
     config = resolve_models(config)
@@ -107,12 +109,14 @@ def run_extension(config: VocabularyConfig) -> VocabularyResult:
     logger.info("%s: added %d tokens, and %d learned from the corpus", config.model, num_listed, num_learned)
     model = load_as_stored(config.base_model_config)
     extend_embeddings(model, {token.id: token.parts for token in extension.added}, vocab_size=vocab_size)
-    with write_model_folder(output, model.config) as scratch:
-        write_model(model, iterate_unique_tensors(model), scratch, read_stored_dtype(config.base_model_config))
-        extension.save(scratch)
-        exclude_from_uploads(scratch)
-        copy_base_files(model, scratch, tokenizer=None)
-        if record := read_record(Path(folder)):
-            replace(record, kept_ratio=None, dtype_ratios={}).write(scratch)
-    report_differences(model, output)
-    return VocabularyResult(str(output), num_listed, num_learned, extension.first_id, old_vocab_size, vocab_size)
+    with stage_output(output) as staged:
+        with write_model_folder(staged, model.config) as scratch:
+            write_model(model, iterate_unique_tensors(model), scratch, read_stored_dtype(config.base_model_config))
+            extension.save(scratch)
+            exclude_from_uploads(scratch)
+            copy_base_files(model, scratch, tokenizer=None)
+            if record := read_record(Path(folder)):
+                replace(record, kept_ratio=None, dtype_ratios={}).write(scratch)
+        report_differences(model, staged)
+    location = to_location(output)
+    return VocabularyResult(location, num_listed, num_learned, extension.first_id, old_vocab_size, vocab_size)

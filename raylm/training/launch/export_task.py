@@ -1,31 +1,39 @@
-"""Exports a checkpoint after the workers have released their GPUs, for runs and for sweeps.
+"""Exports a checkpoint after the workers have released their GPUs, for runs, sweeps and `raylm export`.
 
 A local run exports in the driver. On a cluster, the driver may be on a head node with little memory, so a Ray task
 without GPUs exports instead. It prefers rank 0's node, which already has the base model.
 """
 
+import logging
+import shlex
 import socket
 import threading
+import time
 import traceback
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING
+from pathlib import Path
+from typing import TYPE_CHECKING, TypeVar
 
 from raylm.cluster.connection import WORKER_ENVIRONMENT, is_on_cluster
 from raylm.cluster.node_calls import get_results
-from raylm.cluster.placement import Node, Placement, list_nodes
+from raylm.cluster.placement import Node, Placement, can_grow, list_nodes
+from raylm.cluster.waiting import ResourceWait
+from raylm.config.shared import ClusterConfig
 from raylm.config.train import TrainConfig
-from raylm.errors import ClusterError, RaylmError
+from raylm.errors import ClusterError, HostMemoryError, RaylmError
+from raylm.runs.checkpoints.layout import format_export_command, read_meta
 from raylm.runs.control import REQUESTED
 from raylm.runs.events import EVENTS_FILE, Message, Phase, PhaseStart, Send, append_event
 from raylm.runs.metrics import METRICS_FILE
+from raylm.runs.outputs import check_uploads, is_occupied, stage_output
 from raylm.runs.run_dir import RunDir
 from raylm.runs.storage import open_existing_run, upload_history
 from raylm.runs.worker_log import log_to_events
-from raylm.storage.remote_path import AnyPath, retry
-from raylm.trainer.channel import Channel, open_channel
+from raylm.storage.remote_path import AnyPath, retry, to_location
+from raylm.trainer.channel import open_channel
 from raylm.trainer.job import WorkerJob, WorkerResult
 from raylm.trainer.supervisor import Supervisor
 from raylm.training.launch.failures import describe_lost_worker, explain_in_phase, record_failure
@@ -35,6 +43,10 @@ from raylm.utils.cores import read_requested_threads
 
 if TYPE_CHECKING:
     from raylm.exporting.checkpoint import ExportResult
+
+logger = logging.getLogger(__name__)
+
+T = TypeVar("T")
 
 _CARD_FILES = (METRICS_FILE, EVENTS_FILE)
 _LOCAL_EXPORT = threading.Lock()
@@ -59,20 +71,60 @@ def export_trained_model(job: WorkerJob, result: WorkerResult) -> "ExportResult 
         return run_export(job.config, job.run_dir, checkpoint, node_id=result.node_id)
 
 
-def run_export(config: TrainConfig, run: RunDir, checkpoint: AnyPath, *, node_id: str | None = None) -> "ExportResult":
+def run_export(
+    config: TrainConfig,
+    run: RunDir,
+    checkpoint: AnyPath,
+    output: AnyPath | None = None,
+    *,
+    node_id: str | None = None,
+    stays_here: bool = False,
+) -> "ExportResult":
     """Exports a checkpoint in this process, or in a Ray task on a cluster. Both raise the same errors.
 
     Args:
+        output: See `export_checkpoint`.
         node_id: The node to prefer.
+        stays_here: Whether to use this process even on a cluster.
     """
-    if not is_on_cluster():
+    if stays_here or not is_on_cluster():
         with _LOCAL_EXPORT:
-            return _export_here(config, run, checkpoint, partial(append_event, run.path), is_driver=True)
+            return _export_here(config, run, checkpoint, output, partial(append_event, run.path), is_driver=True)
+    command = format_export_command(run.store, retry(read_meta, checkpoint).step)
+    if output:
+        command += f" --output {shlex.quote(to_location(output))}"
+    remedy = f"The checkpoint is complete. Once the cluster has a node with more memory, run `{command}`."
     with open_supervisor(RunSupervisor, run, is_actor=True) as supervisor, open_channel(supervisor) as channel:
-        exported = _export_on_cluster(config, run, checkpoint, channel, node_id)
-    if not run.uri:
-        wait_for_results(run, lambda: None if run.export.is_dir() else "the exported model")
+        export = partial(_export_in_task, config, run, checkpoint, output, supervisor)
+        exported = call_on_worker(export, config.cluster, channel.send, remedy, node_id)
+    wait_for_output(output or run.store / run.export.name)
     return exported
+
+
+def wait_for_output(output: AnyPath) -> None:
+    """Waits until this machine sees what another node has written to a shared folder."""
+    if isinstance(output, Path):
+        wait_for_results(output.parent, lambda: None if is_occupied(output) else output.name)
+
+
+def wait_for_worker_nodes(cluster: ClusterConfig) -> list[Node]:
+    """Returns the nodes that can run a worker. If there are none and the cluster can grow, asks for one first."""
+    from ray.util import placement_group, remove_placement_group
+
+    placement = cluster.placement
+    wait = ResourceWait(cluster.start_timeout_s)
+    if can_grow(list_nodes()) and not _select_workers(list_nodes(), placement):
+        logger.info("No worker node is running, so raylm asks Ray for one.")
+        request = placement_group([{"CPU": 1, **placement.bundle}], bundle_label_selector=[cluster.label_selector])
+        try:
+            while not _select_workers(list_nodes(), placement):
+                if wait.is_overdue:
+                    remedy = "See why with `ray status`. To export on this machine, set RAY_ADDRESS=local."
+                    raise ClusterError("the export", f"got no worker node in {cluster.start_timeout_s:g} s.", remedy)
+                time.sleep(1)
+        finally:
+            remove_placement_group(request)
+    return _select_workers(list_nodes(), placement)
 
 
 def choose_export_node(
@@ -85,7 +137,7 @@ def choose_export_node(
     Args:
         lost: Nodes where an earlier try at this export died.
     """
-    worker_nodes = [node for node in placement.select(nodes) if node.resources.get("CPU")]
+    worker_nodes = _select_workers(nodes, placement)
 
     def rate(node: Node) -> tuple[bool, bool, bool, float]:
         return node in worker_nodes, node.id not in lost, node.id == preferred, node.resources.get("memory", 0)
@@ -93,38 +145,45 @@ def choose_export_node(
     return max(nodes, key=rate).id
 
 
-def _export_on_cluster(
-    config: TrainConfig, run: RunDir, checkpoint: AnyPath, channel: Channel, node_id: str | None
-) -> "ExportResult":
-    """Runs the task, and repeats it up to `cluster.max_failures` times if its process or its node is lost.
+def call_on_worker(
+    work: Callable[[], T], cluster: ClusterConfig, send: Send, remedy: str, node_id: str | None = None
+) -> T:
+    """Calls a function in a task, and repeats it up to `cluster.max_failures` times if its process or node is lost.
 
     Ray's own retries would repeat a task that runs out of memory forever, and its soft node affinity would fall back to
     the head node. The task reserves no CPU, because a queued job may take them all as soon as the workers end.
+
+    Args:
+        send: Gets a warning for each restart.
+        remedy: The advice if it runs out of memory or is lost too often.
+        node_id: The node to prefer.
     """
     import ray
     from ray import exceptions
     from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
     environment = {"env_vars": {**WORKER_ENVIRONMENT, "CUDA_VISIBLE_DEVICES": ""}}
-    remote = ray.remote(num_cpus=0, max_retries=0, max_calls=1, runtime_env=environment)(_export_in_task)
+    remote = ray.remote(num_cpus=0, max_retries=0, max_calls=1, runtime_env=environment)(_call_in_task)
     threads = read_requested_threads()
     lost: list[str] = []
     while True:
-        node = choose_export_node(list_nodes(), config.cluster.placement, node_id, lost)
+        wait_for_worker_nodes(cluster)
+        node = choose_export_node(list_nodes(), cluster.placement, node_id, lost)
+        hostnames = {entry["NodeID"]: entry["NodeManagerHostname"] for entry in ray.nodes()}
+        logger.info("exporting on %s", hostnames[node])
         on_node = NodeAffinitySchedulingStrategy(node, soft=False)
-        task = remote.options(scheduling_strategy=on_node).remote(config, run, checkpoint, channel.supervisor, threads)
+        task = remote.options(scheduling_strategy=on_node).remote(work, threads)
         try:
-            exported: ExportResult = get_results([task])[0]
-            return exported
+            result: T = get_results([task])[0]
+            return result
         except (exceptions.WorkerCrashedError, exceptions.NodeDiedError, exceptions.TaskUnschedulableError) as error:
             lost.append(node)
-            if len(lost) > config.cluster.max_failures:
+            if len(lost) > cluster.max_failures:
                 problem = f"was lost more often than cluster.max_failures allows: {describe_lost_worker(error)}."
-                remedy = f"The checkpoint is complete: run `raylm export` on {run.store}."
                 raise ClusterError("the export", problem, remedy) from None
-            channel.send(Message(warning=f"The export was lost and is restarting: {describe_lost_worker(error)}"))
+            send(Message(warning=f"The export was lost and is restarting: {describe_lost_worker(error)}"))
         except exceptions.OutOfMemoryError as error:
-            raise explain_in_phase(error, phase=Phase.EXPORTING, where="the export") from None
+            raise HostMemoryError("the export", f"was killed: {describe_lost_worker(error)}.", remedy) from None
         except (KeyboardInterrupt, SystemExit):
             # The task must not keep writing into an unlocked run directory. This isn't in `finally`, because Ray can
             # abort this process if a task is canceled just as it completes.
@@ -132,26 +191,36 @@ def _export_on_cluster(
             raise
 
 
-def _export_in_task(
-    config: TrainConfig, run: RunDir, checkpoint: AnyPath, supervisor: Supervisor, threads: int | None
-) -> "ExportResult":
-    """Exports inside the Ray task. A run in object storage gets a temporary copy of what its model card needs."""
+def _select_workers(nodes: Sequence[Node], placement: Placement) -> list[Node]:
+    return [node for node in placement.select(nodes) if node.resources.get("CPU")]
+
+
+def _call_in_task(work: Callable[[], T], threads: int | None) -> T:
     import torch
 
     torch.set_num_threads(threads or count_cpus())  # Ray's default is one thread
     try:
-        with ExitStack() as stack, open_channel(supervisor) as channel:
-            local = retry(lambda: stack.enter_context(open_existing_run(run.uri or run.path, _CARD_FILES)))
-            here = replace(run, path=local.path) if run.uri else run
-            return _export_here(config, here, checkpoint, channel.send, is_driver=False)
+        return work()
     except Exception as error:
         if not isinstance(error, RaylmError):  # the driver does not get the traceback
             error.add_note(f"Raised by the export on {socket.gethostname()}:\n{traceback.format_exc()}")
         raise
 
 
+def _export_in_task(
+    config: TrainConfig, run: RunDir, checkpoint: AnyPath, output: AnyPath | None, supervisor: Supervisor
+) -> "ExportResult":
+    """Exports inside the Ray task. A run in object storage gets a temporary copy of what its model card needs."""
+    if output:
+        check_uploads(output)  # this node has its own credentials
+    with ExitStack() as stack, open_channel(supervisor) as channel:
+        local = retry(lambda: stack.enter_context(open_existing_run(run.uri or run.path, _CARD_FILES)))
+        here = replace(run, path=local.path) if run.uri else run
+        return _export_here(config, here, checkpoint, output, channel.send, is_driver=False)
+
+
 def _export_here(
-    config: TrainConfig, run: RunDir, checkpoint: AnyPath, send: Send, *, is_driver: bool
+    config: TrainConfig, run: RunDir, checkpoint: AnyPath, output: AnyPath | None, send: Send, *, is_driver: bool
 ) -> "ExportResult":
     import torch
 
@@ -160,7 +229,11 @@ def _export_here(
     try:
         # Loading a model draws random numbers, and the driver is the user's process.
         with log_to_events(send, rank=0, is_driver=is_driver), torch.random.fork_rng(devices=[]):
-            return export_checkpoint(config, run, checkpoint, send=send)
+            if output is None:
+                return export_checkpoint(config, run, checkpoint, send=send)
+            with stage_output(output) as folder:
+                exported = export_checkpoint(config, run, checkpoint, folder, send=send)
+            return replace(exported, export_dir=to_location(output))
     except Exception as error:
         explained = explain_in_phase(error, phase=Phase.EXPORTING, where=f"the export on {socket.gethostname()}")
         if explained is error:

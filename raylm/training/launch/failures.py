@@ -76,7 +76,8 @@ def explain_in_phase(error: Exception, *, phase: Phase, where: str) -> Exception
     if memory_error is not None:
         return memory_error
     if any(sign in str(error) for sign in _FULL_DISK):
-        return RunDirError(where, f"{error}.", "Free up disk space, then continue with resume=auto.")
+        action = "run `raylm export`" if phase == Phase.EXPORTING else "continue with resume=auto"
+        return RunDirError(where, f"{error}.", f"Free up disk space, then {action}.")
     missing = re.search(r"No module named '.+?'", str(error))  # Ray wraps this error if raylm itself is missing
     if missing or isinstance(error, ImportError):
         return ClusterError(where, f"{missing[0] if missing else error}.", "Install the same packages on all nodes.")

@@ -6,6 +6,7 @@ import socket
 import time
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
+from pathlib import Path
 
 from raylm.cluster.connection import is_connected, uses_local_ray
 from raylm.cluster.placement import (
@@ -196,8 +197,8 @@ def make_unshared_error(run: RunDir, hosts: Sequence[str]) -> ClusterError:
     )
 
 
-def wait_for_results(run: RunDir, find_missing_result: Callable[[], str | None]) -> None:
-    """Waits until this machine sees what other nodes have written into the run directory.
+def wait_for_results(folder: Path, find_missing_result: Callable[[], str | None]) -> None:
+    """Waits until this machine sees what other nodes have written into a shared folder.
 
     Args:
         find_missing_result: Describes the first result that isn't here yet, or returns None.
@@ -209,7 +210,7 @@ def wait_for_results(run: RunDir, find_missing_result: Callable[[], str | None])
     while missing := find_missing_result():
         if time.monotonic() > deadline:
             raise ClusterError(
-                str(run.path),
+                str(folder),
                 f"the workers have finished, but {missing} is not visible on this machine.",
                 "Set output or storage_path to a folder that all nodes share.",
             )

@@ -31,7 +31,7 @@ def explain_memory(error: Exception, *, phase: Phase, where: str) -> OutOfMemory
     else:
         return None
     if phase == Phase.EXPORTING:
-        remedy = "The checkpoint is complete: run `raylm export` on a machine with more memory."
+        remedy = "The checkpoint is complete: run `raylm export` on a machine or cluster with more memory."
     else:
         remedy = (
             "Check what else is using it. `raylm plan` estimates what a run needs, and docs/memory.md how to need less."

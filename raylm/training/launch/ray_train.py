@@ -168,7 +168,7 @@ def collect_result(job: WorkerJob, fitted: "Result") -> WorkerResult:
     if result is None:
         problem = "Ray Train stopped the workers before they finished."
         raise TrainingError(str(job.run_dir.store), problem, "Continue with resume=auto.")
-    wait_for_results(job.run_dir, partial(retry, _find_missing_checkpoint, job, result))
+    wait_for_results(job.run_dir.path, partial(retry, _find_missing_checkpoint, job, result))
     return result
 
 

@@ -112,9 +112,9 @@ def _chat(spec: CommandSpec, announce: Callable[[CommandReport], None]) -> None:
 
 
 def _export(spec: CommandSpec) -> None:
-    from raylm.exporting.checkpoint import export_run
+    from raylm.training.exports import export_run
 
-    export_run(spec.run)
+    export_run(spec.run, address=spec.cluster_address)
 
 
 def _evaluate(spec: CommandSpec) -> None:

@@ -168,7 +168,7 @@ def test_a_lost_task_is_repeated_and_raises_its_own_error(job: WorkerJob, monkey
     monkeypatch.setattr(export_task, "is_on_cluster", lambda: True)
 
     def kill_task() -> None:
-        wait_until(lambda: find_processes("ray::_export_in_task"), "the task runs")[0].kill()
+        wait_until(lambda: find_processes("ray::_call_in_task"), "the task runs")[0].kill()
 
     threading.Thread(target=kill_task, daemon=True).start()
     with pytest.raises(CheckpointError, match="checksum doesn't match") as caught:

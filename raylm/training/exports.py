@@ -1,0 +1,130 @@
+"""`raylm export`, merges and GGUF conversions, which keep the weights off a cluster's head node.
+
+They run on the worker node with the most memory (launch/export_task.py), or in this process if there's no cluster or
+the workers can't see their files. A run's stored `cluster` section is ignored, since it may describe another cluster.
+"""
+
+import logging
+import os
+import tempfile
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import ExitStack, contextmanager
+from functools import partial
+from pathlib import Path
+from typing import TypeVar
+
+from raylm.cluster.connection import connect_to_ray, uses_cluster
+from raylm.cluster.node_calls import list_other_nodes
+from raylm.config.load import load_config
+from raylm.config.shared import ClusterConfig
+from raylm.config.trainer import ExportConfig
+from raylm.errors import RaylmError, join_names
+from raylm.exporting.checkpoint import ExportResult, read_export_source, warn_about_unsaved_best
+from raylm.exporting.save import check_output_folder
+from raylm.reports.run_report import update_run_report
+from raylm.runs.checkpoints.layout import read_meta
+from raylm.runs.events import Event, Message
+from raylm.runs.progress import watch_export
+from raylm.runs.resolve import find_exported_step, resolve_model
+from raylm.runs.run_dir import RunDir
+from raylm.runs.worker_log import WorkerLog, log_to_events
+from raylm.storage.absolute_paths import make_path_absolute
+from raylm.storage.filesystem import as_data_error
+from raylm.storage.remote_path import AnyPath, parse_path, to_location
+from raylm.training.checks.cluster import find_missing
+from raylm.training.launch.export_task import call_on_worker, run_export, wait_for_output, wait_for_worker_nodes
+
+logger = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+
+def export_run(
+    run: RunDir,
+    step: int | str | None = None,
+    *,
+    output: AnyPath | None = None,
+    trust_remote_code: bool = False,
+    dtype: str | None = None,
+    address: str | None = None,
+) -> ExportResult:
+    """Exports one of a run's checkpoints. See `raylm.export` for the settings."""
+    if output:
+        output = parse_path(to_location(output))  # other nodes need an absolute path
+        check_output_folder(output)
+    if step is None:
+        step = find_exported_step(run.store)
+    config, checkpoint = read_export_source(run, step, trust_remote_code=trust_remote_code)
+    if step == "best":
+        warn_about_unsaved_best(config, run, read_meta(checkpoint))
+    if dtype is not None:
+        export = load_config(ExportConfig, {**dict(config.export), "dtype": dtype})
+        config = config.replace({"export": export})
+    config = config.replace({"cluster": ClusterConfig()})
+    inputs = [config.model.path, config.lora and config.lora.adapter, config.data.template]
+    folders = [run.store, output.parent] if output else [run.store]
+    with _connect_to_workers(inputs, folders, address) as has_workers, watch_export(run.path):
+        result = run_export(config, run, checkpoint, output, stays_here=not has_workers)
+    if not output:
+        try:
+            update_run_report(run.uri or str(run.path))
+        except (RaylmError, OSError, ValueError) as error:
+            logger.warning("The model was exported, but the run's report couldn't be updated: %s", error)
+    return result
+
+
+def run_conversion(convert: Callable[..., T], output: AnyPath, **models: str | Path | None) -> T:
+    """Calls `convert(output=output, **models)`, on a worker node if it can."""
+    names = {key: os.fspath(model) if model else None for key, model in models.items()}
+    resolved = [resolve_model(name, for_publishing=True) for name in names.values() if name]
+    inputs = [make_path_absolute(model.name) for model in resolved]
+    inputs += [model.base for model in resolved if model.adapter and model.base]
+    with _connect_to_workers(inputs, [output.parent]) as has_workers:
+        if not has_workers:
+            return convert(output=output, **names)
+        absolute = {key: name and make_path_absolute(name) for key, name in names.items()}
+        work = partial(convert, output=parse_path(to_location(output)), **absolute)
+        remedy = "Run the command again once the cluster has a node with more memory."
+        result, events = call_on_worker(partial(_collect_log, work), ClusterConfig(), _show, remedy)
+    for event in events:
+        _show(event)
+    wait_for_output(output)
+    return result
+
+
+@contextmanager
+def _connect_to_workers(
+    inputs: Iterable[str | None], folders: Iterable[AnyPath], address: str | None = None
+) -> Iterator[bool]:
+    """Yields whether there are other worker nodes, and they can read the `inputs` and write to the `folders`."""
+    if not uses_cluster(address):
+        yield False
+        return
+    with connect_to_ray(address), ExitStack() as probes:
+        workers = {node.id for node in wait_for_worker_nodes(ClusterConfig())}
+        hosts = {
+            node["NodeID"]: node["NodeManagerHostname"] for node in list_other_nodes() if node["NodeID"] in workers
+        }
+        files = {path: path for path in inputs if path and os.path.exists(path)}  # others are URIs or Hub IDs
+        for folder in folders:
+            if isinstance(folder, Path):  # a node may have its own folder with this path
+                with as_data_error(str(folder), "written"):
+                    folder.mkdir(parents=True, exist_ok=True)
+                    probe = probes.enter_context(tempfile.NamedTemporaryFile(prefix=".raylm-", dir=folder))
+                files[probe.name] = str(folder)
+        if unshared := [files[file] for file in find_missing(list(files), hosts)]:
+            message = "Working on this machine, because the workers can't see %s. Use a URI or a shared folder instead."
+            logger.warning(message, join_names(unshared))
+        probes.close()
+        yield bool(hosts) and not unshared
+
+
+def _show(event: Event) -> None:
+    if isinstance(event, Message):
+        WorkerLog().show(event)
+
+
+def _collect_log(convert: Callable[[], T]) -> tuple[T, list[Event]]:
+    events: list[Event] = []
+    with log_to_events(events.append, rank=0, is_driver=False):
+        return convert(), events
