@@ -76,9 +76,8 @@ def export_run(
 def run_conversion(convert: Callable[..., T], output: AnyPath, **models: str | Path | None) -> T:
     """Calls `convert(output=output, **models)`, on a worker node if it can."""
     names = {key: os.fspath(model) if model else None for key, model in models.items()}
-    resolved = [resolve_model(name, for_publishing=True) for name in names.values() if name]
-    inputs = [make_path_absolute(model.name) for model in resolved]
-    inputs += [model.base for model in resolved if model.adapter and model.base]
+    resolved = map(resolve_model, filter(None, names.values()))  # lazily, since only a cluster needs them
+    inputs = (path for model in resolved for path in (make_path_absolute(model.name), model.adapter and model.base))
     with _connect_to_workers(inputs, [output.parent]) as has_workers:
         if not has_workers:
             return convert(output=output, **names)
@@ -100,12 +99,12 @@ def _connect_to_workers(
     if not uses_cluster(address):
         yield False
         return
+    files = {path: path for path in inputs if path and os.path.exists(path)}  # others are URIs or Hub IDs
     with connect_to_ray(address), ExitStack() as probes:
         workers = {node.id for node in wait_for_worker_nodes(ClusterConfig())}
         hosts = {
             node["NodeID"]: node["NodeManagerHostname"] for node in list_other_nodes() if node["NodeID"] in workers
         }
-        files = {path: path for path in inputs if path and os.path.exists(path)}  # others are URIs or Hub IDs
         for folder in folders:
             if isinstance(folder, Path):  # a node may have its own folder with this path
                 with as_data_error(str(folder), "written"):
