@@ -53,7 +53,7 @@ def test_the_head_holds_no_weights_unless_the_output_is_on_its_disk(
     two.add_node("h2", 1, **variables)  # as an autoscaler would
     output, _ = export.communicate()
     assert export.returncode == 0, output
-    assert call("python", "-c", CONVERT).count("of the fine-tuning update") == 2
+    assert "converting s3://runs/merged" in call("python", "-c", CONVERT), "the worker's log is shown"
     keys = set(call("python", "-c", BUCKET + LIST).split())
     assert {"one/export/config.json", "copy/config.json", "merged/config.json", "one.gguf"} <= keys
     assert not list((head / "cache").rglob("*.safetensors"))
