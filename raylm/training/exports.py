@@ -61,7 +61,7 @@ def export_run(
         export = load_config(ExportConfig, {**dict(config.export), "dtype": dtype})
         config = config.replace({"export": export})
     config = config.replace({"cluster": ClusterConfig()})
-    inputs = [config.model.path, config.lora and config.lora.adapter, config.data.template]
+    inputs = [config.model.path, config.lora.adapter, config.data.template]
     folders = [run.store, output.parent] if output else [run.store]
     with _connect_to_workers(inputs, folders, address) as has_workers, watch_export(run.path):
         result = run_export(config, run, checkpoint, output, stays_here=not has_workers)
@@ -73,7 +73,7 @@ def export_run(
     return result
 
 
-def run_conversion(convert: Callable[..., T], output: AnyPath, **models: str | Path | None) -> T:
+def run_conversion(convert: Callable[..., T], output: AnyPath, **models: str | os.PathLike[str] | None) -> T:
     """Calls `convert(output=output, **models)`, on a worker node if it can."""
     names = {key: os.fspath(model) if model else None for key, model in models.items()}
     resolved = map(resolve_model, filter(None, names.values()))  # lazily, since only a cluster needs them

@@ -31,7 +31,9 @@ def test_the_message_of_torchs_cuda_allocator() -> None:
     assert other is not None
     assert "while saving: CUDA error: out of memory. " in str(other)
     last = explain_memory(torch.OutOfMemoryError(GPU), phase="exporting", where="r")
-    assert str(last).endswith("The checkpoint is complete: run `raylm export` on a machine or cluster with more memory.")
+    assert str(last).endswith(
+        "The checkpoint is complete: run `raylm export` on a machine or cluster with more memory."
+    )
 
 
 def test_host_memory() -> None:
