@@ -28,6 +28,7 @@ from raylm.storage.files import get_user_cache, write_atomically
 from raylm.storage.locks import lock_file, work_folder
 from raylm.storage.remote_path import (
     RemotePath,
+    copy_file,
     delete_path,
     parse_path,
     retry,
