@@ -76,21 +76,30 @@ def hold_gpu_node(demand: Demand, timeout_s: float) -> Iterator[bool]:
     if not (demand.resources.get("GPU") and is_connected() and can_grow(list_nodes())):
         yield False
         return
-    node = _find_gpu_node(demand) or _request_gpu_node(replace(demand, count=1), ResourceWait(timeout_s))
+    node = request_node(replace(demand, count=1), timeout_s)
     # One byte keeps the autoscaler from removing the node as idle, and leaves its GPUs and CPUs free for the plan.
     with _reserve({"memory": 1}, {"ray.io/node-id": node.id}):
         yield True
 
 
-def _find_gpu_node(demand: Demand) -> Node | None:
-    return next((node for node in demand.placement.select(list_nodes()) if node.resources.get("GPU")), None)
+def request_node(demand: Demand, timeout_s: float) -> Node:
+    """Returns a matching node with GPUs, or with CPUs if the demand has none. If none is running, asks the autoscaler.
 
+    Raises:
+        ClusterError: No node arrives in time.
+    """
+    resource = "GPU" if demand.resources.get("GPU") else "CPU"
 
-def _request_gpu_node(demand: Demand, wait: ResourceWait) -> Node:
-    logger.info("No matching GPU node is running, so raylm asks Ray for %s and plans from its node.", demand.describe())
+    def find_node() -> Node | None:
+        return next((node for node in demand.placement.select(list_nodes()) if node.resources.get(resource)), None)
+
+    if node := find_node():
+        return node
+    logger.info("No matching %s node is running, so raylm asks Ray for %s.", resource, demand.describe())
+    wait = ResourceWait(timeout_s)
     with _reserve({**demand.resources, **demand.placement.bundle}, demand.placement.label_selector):
         report_activity(describe_wait(demand))
-        while not (node := _find_gpu_node(demand)):  # another job may get its GPUs first, so don't wait for them
+        while not (node := find_node()):  # another job may get its resources first, so don't wait for them
             if wait.is_overdue:
                 raise wait.make_error(demand)
             time.sleep(1)

@@ -8,7 +8,6 @@ import logging
 import shlex
 import socket
 import threading
-import time
 import traceback
 from collections.abc import Callable, Collection, Sequence
 from contextlib import ExitStack
@@ -19,8 +18,8 @@ from typing import TYPE_CHECKING, TypeVar
 
 from raylm.cluster.connection import WORKER_ENVIRONMENT, is_on_cluster
 from raylm.cluster.node_calls import get_results
-from raylm.cluster.placement import Node, Placement, can_grow, list_nodes
-from raylm.cluster.waiting import ResourceWait
+from raylm.cluster.placement import Demand, Node, Placement, can_grow, list_nodes
+from raylm.cluster.waiting import request_node
 from raylm.config.shared import ClusterConfig
 from raylm.config.train import TrainConfig
 from raylm.errors import ClusterError, HostMemoryError, RaylmError
@@ -109,22 +108,10 @@ def wait_for_output(output: AnyPath) -> None:
 
 def wait_for_worker_nodes(cluster: ClusterConfig) -> list[Node]:
     """Returns the nodes that can run a worker. If there are none and the cluster can grow, asks for one first."""
-    from ray.util import placement_group, remove_placement_group
-
-    placement = cluster.placement
-    wait = ResourceWait(cluster.start_timeout_s)
-    if can_grow(list_nodes()) and not _select_workers(list_nodes(), placement):
-        logger.info("No worker node is running, so raylm asks Ray for one.")
-        request = placement_group([{"CPU": 1, **placement.bundle}], bundle_label_selector=[cluster.label_selector])
-        try:
-            while not _select_workers(list_nodes(), placement):
-                if wait.is_overdue:
-                    remedy = "See why with `ray status`. To export on this machine, set RAY_ADDRESS=local."
-                    raise ClusterError("the export", f"got no worker node in {cluster.start_timeout_s:g} s.", remedy)
-                time.sleep(1)
-        finally:
-            remove_placement_group(request)
-    return _select_workers(list_nodes(), placement)
+    if can_grow(list_nodes()):
+        remedy = "To export on this machine, set RAY_ADDRESS=local."
+        request_node(Demand("worker", 1, {"CPU": 1}, cluster.placement, "the export", remedy), cluster.start_timeout_s)
+    return _select_workers(list_nodes(), cluster.placement)
 
 
 def choose_export_node(
