@@ -78,7 +78,7 @@ def store_near_duplicates(
     config: EvaluateConfig, runs: Sequence[Ancestor], jobs: Sequence[Job], folder: AnyPath
 ) -> None:
     """Searches every stage's training data for each job's rows, unless the results in `folder` were already checked."""
-    stored = _read_stored(folder)
+    stored = retry(_read_stored, folder)
     pending = {}
     for job in jobs:
         if job.name not in stored or any(found.problem for _, found in stored[job.name]):
@@ -99,7 +99,7 @@ def read_near_duplicates(folders: Mapping[str, AnyPath], models: Mapping[str, Re
     """
     rows: DuplicatesByTask = {}
     for model, folder in folders.items():
-        for task, entry in _read_stored(folder).items():
+        for task, entry in retry(_read_stored, folder).items():
             if all(task in results for results in models.values()):
                 for index, (location, duplicates) in enumerate(entry):
                     label = f"{location}, an earlier stage of {model}" if index else model

@@ -129,7 +129,7 @@ def run_evaluation(explicit: EvaluateConfig) -> EvaluationResult:
     names = [str(plan.model or strip_url_secrets(plan.config.model)) for plan in reversed(plans)]
     logger.info("preparing to evaluate %s", " against ".join(names))
     config = add_run_defaults(resolve_models(explicit), plans[-1])
-    output = choose_output(config, plans[-1].model)
+    output = choose_output(config, explicit, plans[-1].model)
 
     # Read all rows. A dataset's prompts depend on the new model's chat template and system prompt.
     jobs = read_task_jobs(config)

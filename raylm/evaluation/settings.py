@@ -51,19 +51,24 @@ def add_run_defaults(config: EvaluateConfig, plan: EnginePlan) -> EvaluateConfig
     return read_like_run(config, plan.record, as_prompts=bool(config.rewards) and not (config.tasks or config.suite))
 
 
-def choose_output(config: EvaluateConfig, model: ResolvedModel | None) -> AnyPath:
+def choose_output(config: EvaluateConfig, explicit: EvaluateConfig, model: ResolvedModel | None) -> AnyPath:
     """Returns where the results go. A run in a bucket gets them by default, so that they outlast the cluster.
 
-    Results contain the rows, and the bucket may be a stranger's, so that only happens if the rows are public or already
-    in that bucket.
+    Results contain the rows and both models' answers, and the bucket may be a stranger's. So that only happens if the
+    rows are public or already in that bucket, and the user has added nothing of their own.
+
+    Args:
+        explicit: The user's own settings, without the run's defaults.
     """
     is_default = "output" not in config.model_fields_set
     if is_default and model and model.run and get_scheme(model.run):
         uri = join_url(model.run, "evals")
         has_other_rows = any(with_key(source.path, "") != with_key(uri, "") for source in config.data)
-        has_own_tasks = config.task_data or any(task.endswith((".yaml", ".yml")) for task in config.tasks)
-        if has_other_rows or has_own_tasks:
-            message = "The results stay on this machine, since they contain rows from outside the run's bucket. "
+        has_own_tasks = any(task.endswith((".yaml", ".yml")) or task.startswith("lm_eval:") for task in config.tasks)
+        has_own_model = explicit.against not in ("auto", None)
+        has_own_inputs = has_own_model or explicit.task_data or explicit.system or explicit.judge or explicit.rewards
+        if has_other_rows or has_own_tasks or has_own_inputs:
+            message = "The results stay on this machine, since they may contain text from outside the run's bucket. "
             logger.warning("%sTo store them with the run, set output=%s.", message, shlex.quote(uri))
         else:
             try:

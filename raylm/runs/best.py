@@ -11,9 +11,10 @@ _TRIAL = re.compile(r"trials/\d+")
 
 
 def link_best(sweep: AnyPath, trial: str) -> None:
-    """Makes `best` point to a trial, such as `trials/0003`. It must not exist yet."""
+    """Makes `best` point to a trial, such as `trials/0003`."""
     link = sweep / BEST
     if isinstance(link, Path):
+        link.unlink(missing_ok=True)
         with suppress(OSError):  # Google Drive and mounted buckets have no symlinks
             link.symlink_to(trial)
             return

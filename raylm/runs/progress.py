@@ -22,12 +22,12 @@ from raylm.runs.events import (
     EVENTS_FILE,
     Activity,
     AttemptEnd,
+    Event,
     ExportProgress,
     Message,
     Phase,
     PhaseStart,
     TrainingStart,
-    get_unix_time,
     parse_event,
 )
 from raylm.runs.metrics import METRICS_FILE, JsonLine, JsonlTail
@@ -187,7 +187,7 @@ class RunProgress:
         self.has_begun = False
         """Whether an attempt has passed its checks since then."""
         self._is_trial = trial is not None
-        self._opened = get_unix_time()
+        self._opened = Event().time
         self._events = JsonlTail(run_dir / EVENTS_FILE, from_start=False)
         self._metrics = JsonlTail(run_dir / METRICS_FILE, from_start=False)
         self._start = JsonlTail(RunDir(run_dir).start / EVENTS_FILE, from_start=True)
@@ -208,6 +208,11 @@ class RunProgress:
         self._shown: dict[str, int] = {}
         """Last step that was shown for each loss. Empty until the workers start: earlier lines are of previous
         attempts."""
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether the run was waiting for its workers' resources at the last `read_lines`."""
+        return self._phase == Phase.WAITING_FOR_WORKERS
 
     def read_lines(self) -> ProgressLines:
         """Returns the progress in one line. Logs the mean loss after each tenth of the run, and each evaluation."""

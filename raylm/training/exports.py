@@ -6,19 +6,17 @@ the workers can't see their files. A run's stored `cluster` section is ignored, 
 
 import logging
 import os
-import tempfile
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from functools import partial
-from pathlib import Path
 from typing import TypeVar
 
 from raylm.cluster.connection import connect_to_ray, uses_cluster
-from raylm.cluster.node_calls import list_other_nodes
+from raylm.cluster.node_calls import call_on_nodes, list_other_nodes
 from raylm.config.load import load_config
 from raylm.config.shared import ClusterConfig
 from raylm.config.trainer import ExportConfig
-from raylm.errors import join_names
+from raylm.errors import ON_EVERY_NODE, RaylmError, join_names
 from raylm.exporting.checkpoint import ExportResult, read_export_source, warn_about_unsaved_best
 from raylm.exporting.save import check_output_folder
 from raylm.reports.run_report import update_run_report
@@ -30,6 +28,7 @@ from raylm.runs.run_dir import RunDir
 from raylm.runs.worker_log import WorkerLog, log_to_events
 from raylm.storage.absolute_paths import make_path_absolute
 from raylm.storage.filesystem import as_data_error
+from raylm.storage.probe import open_probe, use_probe
 from raylm.storage.remote_path import AnyPath, parse_path, to_location
 from raylm.training.checks.cluster import find_missing
 from raylm.training.launch.export_task import call_on_worker, run_export, wait_for_output, wait_for_worker_nodes
@@ -61,9 +60,9 @@ def export_run(
         export = load_config(ExportConfig, {**dict(config.export), "dtype": dtype})
         config = config.replace({"export": export})
     config = config.replace({"cluster": ClusterConfig()})
-    inputs = [config.model.path, config.lora.adapter, config.data.template]
-    folders = [run.store, output.parent] if output else [run.store]
-    with _connect_to_workers(inputs, folders, address) as has_workers, watch_export(run.path):
+    inputs = [config.model.path, config.lora.adapter, config.data.template, to_location(checkpoint)]
+    folder = output.parent if output else run.store
+    with _connect_to_workers(inputs, folder, address) as has_workers, watch_export(run.path):
         result = run_export(config, run, checkpoint, output, stays_here=not has_workers)
     if not output:
         try:
@@ -78,7 +77,7 @@ def run_conversion(convert: Callable[..., T], output: AnyPath, **models: str | o
     names = {key: os.fspath(model) if model else None for key, model in models.items()}
     resolved = map(resolve_model, filter(None, names.values()))  # lazily, since only a cluster needs them
     inputs = (path for model in resolved for path in (make_path_absolute(model.name), model.adapter and model.base))
-    with _connect_to_workers(inputs, [output.parent]) as has_workers:
+    with _connect_to_workers(inputs, output.parent) as has_workers:
         if not has_workers:
             return convert(output=output, **names)
         absolute = {key: name and make_path_absolute(name) for key, name in names.items()}
@@ -92,30 +91,35 @@ def run_conversion(convert: Callable[..., T], output: AnyPath, **models: str | o
 
 
 @contextmanager
-def _connect_to_workers(
-    inputs: Iterable[str | None], folders: Iterable[AnyPath], address: str | None = None
-) -> Iterator[bool]:
-    """Yields whether there are other worker nodes, and they can read the `inputs` and write to the `folders`."""
+def _connect_to_workers(inputs: Iterable[str | None], folder: AnyPath, address: str | None = None) -> Iterator[bool]:
+    """Yields whether there are other worker nodes, and they can read the `inputs` and write to the `folder`."""
     if not uses_cluster(address):
         yield False
         return
-    files = {path: path for path in inputs if path and os.path.exists(path)}  # others are URIs or Hub IDs
-    with connect_to_ray(address), ExitStack() as probes:
+    files = [path for path in inputs if path and os.path.exists(path)]  # others are URIs or Hub IDs
+    with connect_to_ray(address):
         workers = {node.id for node in wait_for_worker_nodes(ClusterConfig())}
         hosts = {
             node["NodeID"]: node["NodeManagerHostname"] for node in list_other_nodes() if node["NodeID"] in workers
         }
-        for folder in folders:
-            if isinstance(folder, Path):  # a node may have its own folder with this path
-                with as_data_error(str(folder), "written"):
-                    folder.mkdir(parents=True, exist_ok=True)
-                    probe = probes.enter_context(tempfile.NamedTemporaryFile(prefix=".raylm-", dir=folder))
-                files[probe.name] = str(folder)
-        if unshared := [files[file] for file in find_missing(list(files), hosts)]:
-            message = "Working on this machine, because the workers can't see %s. Use a URI or a shared folder instead."
-            logger.warning(message, join_names(unshared))
-        probes.close()
-        yield bool(hosts) and not unshared
+        unusable = list(find_missing(files, hosts))
+        with as_data_error(str(folder), "written"), open_probe(to_location(folder)) as probe:
+            if not all(call_on_nodes(hosts, _can_use, probe).values()):
+                unusable.append(str(folder))
+        if unusable:
+            remedy = f"Use a shared folder, or a URI with credentials for all nodes. {ON_EVERY_NODE}."
+            logger.warning(
+                "Working on this machine, because the workers can't use %s. %s", join_names(unusable), remedy
+            )
+        yield bool(hosts) and not unusable
+
+
+def _can_use(probe: str) -> bool:
+    try:
+        use_probe(probe)
+    except (RaylmError, OSError):
+        return False
+    return True
 
 
 def _show(event: Event) -> None:

@@ -121,7 +121,8 @@ class TrialRecorder(JsonLoggerCallback):
             ClusterError: No trial got its resources within the start timeout.
         """
         self._next_trial = self._find_next_trial(trials)
-        if any(trial.status == TuneTrial.RUNNING for trial in trials):
+        waiting = {number for number, progress in self._running.items() if progress.is_waiting}
+        if any(trial.status == TuneTrial.RUNNING and int(str(trial)) not in waiting for trial in trials):
             self._wait.restart()
         elif self.is_interrupted or (self._wait.waited_s > _ACTOR_START_S and self._is_over()):
             self.stopper.is_set = True
@@ -141,7 +142,7 @@ class TrialRecorder(JsonLoggerCallback):
         if self._is_over():
             (run_dir / STOP_FILE).touch()
             return
-        self.configs.dir.check_ownership()  # or the trial would take its run back from a newer driver
+        self.configs.dir.check_ownership()  # also waits for an outage to pass before a trial is restarted
         if self._retries_failed and stored.state == "failed":
             stored = Trial(stored.number, stored.settings, reports=stored.reports, stop_step=stored.stop_step)
             self._save(stored)
@@ -166,7 +167,7 @@ class TrialRecorder(JsonLoggerCallback):
         """Records why a trial failed, and keeps Tune from restarting it if it would only fail again."""
         run = RunDir(self.configs.trial_dir(int(str(trial))))
         free_placement_group(run)
-        if (step := run.read_saved_step() or 0) > self._saved_steps.get(trial, 0):  # earlier failures no longer count
+        if (step := run.read_saved_step() or 0) != self._saved_steps.get(trial, 0):  # earlier failures no longer count
             self._saved_steps[trial] = step
             trial.max_failures = trial.num_failures + self.cluster.max_failures
         attempts = read_attempts(run.path)

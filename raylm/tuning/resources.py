@@ -36,6 +36,7 @@ logger = logging.getLogger(__name__)
 
 DATA_CPUS = 1
 """CPUs kept free of trials, so that Ray Data's tasks can always run."""
+_DRIVER_BYTES = 2 * 2**30
 TRIAL_ACTOR_BYTES = 2**30
 """Memory for a trial's actor, Ray Train's controller and their helpers, which all run on the driver's node."""
 
@@ -61,7 +62,7 @@ def find_driver_node() -> Node:
 
 def limit_to_driver_node(concurrency: int, node: Node) -> int:
     """Returns how many trials that use Ray Train can run at once, with the memory of the driver's node."""
-    limit = max(1, int(node.resources["memory"] // TRIAL_ACTOR_BYTES))
+    limit = max(1, int((node.resources["memory"] - _DRIVER_BYTES) // TRIAL_ACTOR_BYTES))
     if limit < concurrency:
         logger.warning(
             "The driver's node only has memory for %s at a time, at 1 GiB each. For more, use a larger head node.",

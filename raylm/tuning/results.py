@@ -15,6 +15,7 @@ from raylm.config.load import dump_yaml
 from raylm.config.sweep import LEARNING_RATE_KEY
 from raylm.config.train import TrainConfig
 from raylm.errors import CheckpointError, ConfigError, RaylmError
+from raylm.models.files.export_record import read_record
 from raylm.optim.registry import is_own_optimizer
 from raylm.runs.attempts import read_attempts
 from raylm.runs.best import BEST, follow_best, link_best
@@ -141,13 +142,14 @@ class SweepResult(ReadableResult):
                 rows.append(("its settings", str(self.best_config)))
             else:
                 rows.append(("train it again", f"raylm train {self.best_config}"))
+        sweep = shlex.quote(self.sweep_dir)
         if self.export_dir:
-            rows.append(("serve it", f"raylm serve {shlex.quote(self.export_dir)}"))
+            rows.append(("serve it", f"raylm serve {sweep}"))
         if self.export_dir and self.is_above_default:
             rows.append(("note", _FORGETTING))
-            rows.append(("check it", f"raylm evaluate {shlex.quote(self.export_dir)} {_GENERAL_TASKS}"))
+            rows.append(("check it", f"raylm evaluate {sweep} {_GENERAL_TASKS}"))
         if self.interrupted:
-            rows.append(("resume it", f"raylm sweep --resume {shlex.quote(self.sweep_dir)}"))
+            rows.append(("resume it", f"raylm sweep --resume {sweep}"))
         return "\n".join([*lines, format_labeled([(label, shorten_paths(text)) for label, text in rows])])
 
 
@@ -167,15 +169,15 @@ def finish_sweep(configs: TrialConfigs, trials: Collection[Trial], *, interrupte
     write_atomically(sweep_dir.path / RESULTS_FILE, text.getvalue())
     results = sweep_dir.upload(sweep_dir.path / RESULTS_FILE)
     prune_trials(configs, trials)
-    for name in (BEST_FILE, BEST):
-        link = sweep_dir.store / name
-        if link.is_symlink() or link.is_file():
-            delete_path(link)
     states = Counter[str](trial.state for trial in trials)
     result = SweepResult(str(sweep_dir), configs.metric, mode, dict(states), results, interrupted)
     ranking = build_ranking(trials, configs.metric, mode, configs.config.space)
     if best := find_best(trials, configs.metric, mode):
         result = _add_best(result, configs, *best)
+    else:
+        for link in (sweep_dir.store / BEST_FILE, sweep_dir.store / BEST):
+            if link.is_symlink() or link.is_file():
+                delete_path(link)
     report = sweep_dir.upload(write_sweep_report(sweep_dir.path, trials, ranking, mode))
     return replace(result, ranking=ranking, report=report)
 
@@ -240,6 +242,10 @@ def _export_best(run: RunDir, step: int, own_config: TrainConfig) -> bool:
     """Exports the checkpoint that the trial was ranked by, and returns whether the export succeeded."""
     from raylm.exporting.checkpoint import read_export_source  # imports PyTorch
 
+    export = run.store / run.export.name
+    record = retry(read_record, export)
+    if record and record.step == step and retry((export / "config.json").is_file):  # a server may be reading it
+        return True
     is_trusted = own_config.model.trust_remote_code
     try:
         config, checkpoint = read_export_source(run, step, trust_remote_code=is_trusted, named=own_config)

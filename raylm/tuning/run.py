@@ -19,7 +19,7 @@ from raylm.config.load import Overrides, load_config, to_yaml
 from raylm.config.search_space import flatten_overrides
 from raylm.config.shared import RunConfig
 from raylm.config.sweep import SweepConfig
-from raylm.data.snapshots.folders import count_needed_rows
+from raylm.data.snapshots.folders import SNAPSHOTS_FOLDER, count_needed_rows
 from raylm.data.snapshots.objects import DataObject, LoadedConfig, load_with_objects
 from raylm.errors import ConfigError, RaylmError, RunDirError, StorageError
 from raylm.runs.control import on_first_signal, warn_if_stop_is_short
@@ -28,6 +28,7 @@ from raylm.runs.run_dir import RunDir
 from raylm.storage.files import write_atomically
 from raylm.storage.filesystem import get_scheme, join_url
 from raylm.storage.locks import is_locked, work_folder
+from raylm.storage.remote_path import list_names
 from raylm.storage.urls import hide_secrets
 from raylm.training.checks.cluster import check_trial_nodes
 from raylm.tuning.resources import (
@@ -139,6 +140,8 @@ def snapshot_into_sweep(loaded: LoadedConfig[SweepConfig], source: str = "") -> 
         max_rows = count_needed_rows(settings["data.max_rows"], settings["data.sample"])
     replaced_settings = {f"base.{key}" for key in config.set}
     paths: dict[DataObject, str] = {}
+    # Object storage has no lock, so snapshots that are already there may belong to a job that's starting.
+    others = list_names(sweep_dir.store / SNAPSHOTS_FOLDER) if sweep_dir.uri else []
     try:
         with sweep_dir.open():
             for data_object in loaded.objects:
@@ -150,7 +153,7 @@ def snapshot_into_sweep(loaded: LoadedConfig[SweepConfig], source: str = "") -> 
         with suppress(RunDirError), sweep_dir.open():
             file = sweep_dir.path / SWEEP_FILE
             settings_text = file.read_text() if file.is_file() else ""
-            folder.delete_snapshots(unless_named_in=settings_text + repr(config))
+            folder.delete_snapshots(unless_named_in=f"{settings_text} {config!r} {others}")
 
 
 def choose_output(config: SweepConfig, *, resumes: bool) -> SweepConfig:

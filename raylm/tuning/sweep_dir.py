@@ -79,7 +79,8 @@ class SweepDir:
     def has_trials(self) -> bool:
         """Returns whether this is a sweep with trials to continue."""
         store = self.store
-        return (store / MARKER).is_file() and any(map(list_names, (store / TRIALS_FOLDER).glob("[0-9]*")))
+        files = (trial / name for trial in (store / TRIALS_FOLDER).glob("*") for name in (TRIAL_FILE, CONFIG_FILE))
+        return (store / MARKER).is_file() and any(file.is_file() for file in files)
 
     def check_unused(self) -> None:
         """Raises RunDirError unless it's empty, or belongs to a sweep that ended before its first trial."""

@@ -18,7 +18,7 @@ from pathlib import Path
 from ray.tune import Trainable
 
 from raylm.cluster.connection import WORKER_ENVIRONMENT, quiet_ray
-from raylm.errors import ClusterError, DivergenceError, RaylmError, TrainingError
+from raylm.errors import ClusterError, DivergenceError, RaylmError, StorageError, TrainingError
 from raylm.runs.attempts import read_attempts
 from raylm.runs.checkpoints.layout import find_newest_step
 from raylm.runs.control import REQUESTED, STOP_FILE
@@ -140,7 +140,7 @@ class SweepTrial(Trainable):
         except Exception as error:  # once it's raised again, Tune replaces the actor, whose GPU may be in a bad state
             if isinstance(error, ClusterError) and (run_dir / STOP_FILE).exists():
                 return False  # it was stopped while waiting for its workers, and can resume
-            if find_non_retryable_error([error]):
+            if find_non_retryable_error([error]) and not isinstance(error, StorageError):  # an outage may pass
                 kind = TrialDivergedError if isinstance(error, DivergenceError) else TrialFailedError
                 raise kind(describe_trial_failure(error)) from error
             raise
@@ -202,6 +202,7 @@ class RunningTrial:
             self._data = data.load(trial.settings, resolved, run.dir.start, run.scratch)
             layout = plan_layout(run.config, self._data, machines, run.dir)
             layout = replace(layout, engine_gpu_share=resources.engine_gpu_share)  # the sweep has divided its GPUs
+            configs.dir.check_ownership()  # or the trial would take its run back from a newer driver
             self._job = replace(
                 begin_attempt(run, self._data, layout, resources), is_trial=True, start_time=time.time()
             )

@@ -24,11 +24,19 @@ bucket.create()
 for file in pathlib.Path('/mnt').rglob('*.*'):
     bucket.upload_file(str(file), str(file.relative_to('/mnt')))
 """
+STALL = """
+import time, raylm
+
+class Stall(raylm.Callback):
+    def after_step(self, run, result):
+        if run.config.optimizer.name == "lion" and run.step == 25 and not run.job.attempt_number:
+            time.sleep(3600)
+"""
 SWEEP = (
     *("raylm", "sweep", "s3://runs/model", "data=s3://runs/train.json", "eval=s3://runs/eval.json", "max_seq_len=64"),
     *("optimizer=[adamw,lion]", "search=grid", "method=full", "strategy=deepspeed", "deepspeed.stage=3"),
-    *("num_workers=2", "cpus_per_worker=2", "global_batch_size=2", "max_steps=200", "eval_interval_steps=20"),
-    *("output=s3://runs/sweep", "resume=auto"),
+    *("num_workers=2", "cpus_per_worker=2", "global_batch_size=2", "max_steps=40", "eval_interval_steps=10"),
+    *("checkpoint.interval_steps=20", "callbacks=/mnt/stall.py:Stall", "output=s3://runs/sweep", "resume=auto"),
 )
 
 
@@ -41,6 +49,8 @@ def test_a_sweep_outlives_its_cluster_and_its_winner_is_served(hosts: Callable[.
     shutil.copytree(build_tiny_model(tmp_path / "model", hidden_size=128), inputs / "model")
     write_conversations(inputs / "train.json", PAIRS[12:])
     write_conversations(inputs / "eval.json", PAIRS[:12])
+    for host in ("h1", "h2", "h3"):
+        (four.folder / host / "mnt/stall.py").write_text(STALL)
     four.start("h4", "sh", "-c", "python -m moto.server -H 10.77.0.4 -p 5000 >/dev/null 2>&1")
     wait_until(lambda: four.run("h4", "python", "-c", BUCKET + UPLOAD)[0] == 0, "the bucket has the inputs")
 
@@ -58,8 +68,8 @@ def test_a_sweep_outlives_its_cluster_and_its_winner_is_served(hosts: Callable[.
     four.start_ray(1, 2, 2, **VARIABLES)
     job = four.start("h4", *SUBMIT, *SWEEP)
     wait_until(
-        lambda: job.poll() is not None or "sweep/trials/0001/metrics.jsonl" in list_keys(),
-        "the second trial is training",
+        lambda: job.poll() is not None or "sweep/trials/0001/checkpoints/step-00000020/checkpoint.json" in list_keys(),
+        "the second trial is halfway",
         timeout_s=900,
         interval_s=1,
     )
@@ -78,14 +88,16 @@ def test_a_sweep_outlives_its_cluster_and_its_winner_is_served(hosts: Callable[.
         ("adamw", "finished"),
         ("lion", "finished"),
     }
-    assert [len(read(f"sweep/trials/000{number}/attempts.jsonl").splitlines()) for number in (0, 1)] == [1, 2]
+    attempts = [read(f"sweep/trials/000{number}/attempts.jsonl").splitlines() for number in (0, 1)]
+    assert [[json.loads(line)["first_step"] for line in lines] for lines in attempts] == [[0], [0, 20]]
     lines = map(json.loads, read("sweep/trials/0001/metrics.jsonl").splitlines())
-    assert [line["step"] for line in lines if "eval/loss" in line] == list(range(20, 201, 20))
+    assert [line["step"] for line in lines if "eval/loss" in line] == list(range(10, 41, 10))
     assert read("sweep/best") == f"trials/000{trials[0]['trial']}"
 
     call(*SUBMIT, "raylm", "evaluate", "s3://runs/sweep/best", "output=s3://runs/evaluation", "num_cpus=2")
     assert "evaluation/report.html" in list_keys()
-    assert not [file for pattern in ("*.safetensors", "*.arrow") for file in four.folder.glob(f"h1/**/{pattern}")]
+    assert any(key.startswith(".raylm-cache/") for key in list_keys())
+    assert not list(four.folder.glob("h1/mnt/**/*.safetensors"))
 
     skip_without_vllm()
     call(*SUBMIT, "raylm", "deploy", "s3://runs/sweep/best", "name=m", "host=0.0.0.0", "kv_cache_gib=0.1", "num_cpus=2")

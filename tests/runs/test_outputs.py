@@ -99,7 +99,10 @@ def test_an_output_is_checked_before_the_model_is_opened(output: str, error_clas
     ("run", "settings", "expected"),
     [
         ("s3://data/run", {"data": "s3://data/test.jsonl"}, "s3://data/run/evals"),
-        ("s3://data/run", {"tasks": "lm_eval:mmlu"}, "s3://data/run/evals"),
+        ("s3://data/run", {"tasks": "piqa"}, "s3://data/run/evals"),
+        ("s3://data/run", {"tasks": "lm_eval:gpqa"}, "runs/evals"),
+        ("s3://data/run", {"tasks": "piqa", "against": "private"}, "runs/evals"),
+        ("s3://data/run", {"tasks": "piqa", "system": "A private prompt."}, "runs/evals"),
         ("s3://data/run", {"data": "private.jsonl"}, "runs/evals"),
         ("s3://data/run", {"data": "s3://private/test.jsonl"}, "runs/evals"),
         ("s3://data/run", {"tasks": "private.yaml"}, "runs/evals"),
@@ -112,7 +115,7 @@ def test_a_bucket_run_gets_its_evaluations_unless_that_would_leak_rows(
     run: str, settings: dict[str, Any], expected: str
 ) -> None:
     config = EvaluateConfig.model_validate({"model": run, **settings})
-    assert str(choose_output(config, ResolvedModel(run, f"{run}/export", run=run))) == expected
+    assert str(choose_output(config, config, ResolvedModel(run, f"{run}/export", run=run))) == expected
 
 
 @pytest.mark.integration

@@ -214,6 +214,20 @@ def test_a_sweep_says_what_it_waits_for_unless_its_actor_is_only_starting(
             ray_cluster.util.remove_placement_group(group)
 
 
+def test_trials_may_wait_for_their_workers_as_long_as_another_one_trains(tmp_path: Path) -> None:
+    recorder = make_recorder(make_trial_configs(tmp_path, set={"cluster.start_timeout_s": 1e-9}))
+    trials = []
+    for number in (0, 1):
+        recorder.add_trial(number, {})
+        trials.append(start(recorder, number))
+    append_event(tmp_path / "trials/0001", PhaseStart(Phase.WAITING_FOR_WORKERS))
+    recorder.describe_progress()
+    recorder.on_step_end(0, trials)
+    with pytest.raises(ClusterError):
+        recorder.on_step_end(0, trials[1:])
+    assert read_trials(tmp_path)[1].state == "unfinished"
+
+
 def test_a_sweep_gives_up_if_no_trial_starts_in_time(tmp_path: Path) -> None:
     recorder = make_recorder(make_trial_configs(tmp_path, set={"cluster.start_timeout_s": 1e-9}))
     with pytest.raises(ClusterError) as caught:

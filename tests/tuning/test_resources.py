@@ -131,7 +131,7 @@ def test_only_an_actor_that_trains_holds_the_gpu(tmp_path: Path, monkeypatch: py
         assert request_resources(configs, resources, {key: value}) == on_head
 
 
-@pytest.mark.parametrize(("gib", "expected"), [(0.5, 1), (5.9, 5), (64, 8)])
+@pytest.mark.parametrize(("gib", "expected"), [(0.5, 1), (7.9, 5), (64, 8)])
 def test_the_drivers_memory_limits_the_trials_that_use_ray_train(
     gib: float, expected: int, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -101,6 +101,9 @@ def test_a_trial_that_overfits_is_ranked_by_its_best_epoch(
     assert Path(unlinked.export_dir, "model.safetensors").is_file()
     assert read_record(Path(unlinked.export_dir)).step == step
     assert not unlinked.export_failed
+    exported = Path(unlinked.export_dir, "model.safetensors").stat()
+    assert not finish_sweep(load_sweep(sweep), [trial], interrupted=False).export_failed
+    assert Path(unlinked.export_dir, "model.safetensors").stat().st_ino == exported.st_ino
     for name in ("", "best", "best/export"):
         assert resolve_model(str(configs.dir.path / name)).weights == unlinked.export_dir
 

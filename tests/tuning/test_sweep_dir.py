@@ -11,6 +11,7 @@ import raylm
 from raylm.config.load import load_config
 from raylm.config.sweep import SweepConfig
 from raylm.errors import RunDirError
+from raylm.models.files.folder import derive_model_name
 from raylm.runs.attempts import read_attempts
 from raylm.runs.checkpoints.layout import list_checkpoints
 from raylm.runs.resolve import resolve_model
@@ -114,5 +115,6 @@ def test_a_sweep_in_a_bucket_resumes_without_its_working_copy(
     for name in (uri, join_url(uri, "best"), join_url(uri, "best/export")):
         model = resolve_model(name)
         assert (model.weights, model.run, model.step) == (result.export_dir, join_url(uri, "trials/0001"), result.step)
+    assert derive_model_name(join_url(uri, "best")) == "one"
     assert raylm.export(join_url(uri, "best")).export_dir == result.export_dir
     assert not list((tmp_path / "cache").rglob("step-*/*.safetensors"))

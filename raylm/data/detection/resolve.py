@@ -143,7 +143,7 @@ def list_files(
         setting: Name of the setting, for messages.
         for_training: False accepts a folder that holds only a test or validation split without an explicit `split`.
         by_line: Whether text files have one row per line, as prompts do, instead of being documents.
-        accepts_images: Whether the model does. It's only called for data with images, since it may need a download.
+        accepts_images: Whether the model does. It may need a download, so it's only called if the answer matters.
             Without it, nothing looks for images.
         expects_images: Whether an unused column that's merely named like images is an error for a vision model.
         skips_links: Whether to leave out linked images that the rows may not need, instead of asking the user.
@@ -168,7 +168,7 @@ def list_files(
         for position, (path, options) in enumerate(selection.parts):
             image = selection.captions.get(path, "") if has_captions else ""
             file = replace(template, path=path, options=replace(options, image=image))
-            group = _find_sample_group(file, position)
+            group = _find_sample_group(file, position, accepts_images)
             if group in sampled:
                 file = replace(sampled[group], path=path, options=file.options, is_sampled=False)
             else:
@@ -325,12 +325,14 @@ def select_sampled_files(files: Sequence[SourceFile]) -> list[SourceFile]:
     return [file for file in files if file.is_sampled]
 
 
-def _find_sample_group(file: SourceFile, position: int) -> Hashable:
+def _find_sample_group(file: SourceFile, position: int, accepts_images: Callable[[], bool] | None) -> Hashable:
     """Returns a value that's the same for the files in a dataset that are read alike. Only the first one is sampled."""
     if get_scheme(file.path) == HUB_SCHEME:  # a split's shards share their columns, and reading one downloads it
         return 0
     if get_scheme(file.path) or position < _NUM_FIRST_FILES:  # the index opens the other remote files, in parallel
         return min(position, _NUM_FIRST_FILES - 1)
+    if file.may_find_images and accepts_images and accepts_images():  # any row may be the first one with an image
+        return position
     first = next(read_rows(file.path, ReadOptions(sheet=file.options.sheet)), None)
     if first and isinstance(row := parse_if_json(first.text), dict):
         return first.format, frozenset((name, type(value)) for name, value in row.items())

@@ -135,7 +135,7 @@ def derive_model_name(path: str) -> str:
     directory: `runs/sft/export` becomes sft."""
     if get_scheme(path):
         path = format_path(path)
-    folder = re.sub(r"(?<=[^/])(/best)?/export$", "", str(Path(path).expanduser().absolute()))
+    folder = re.sub(r"(?<=[^/])(/best)?(/export)?$", "", str(Path(path).expanduser().absolute()))
     return Path(folder).name
 
 

@@ -110,7 +110,7 @@ class Checkpoints(Callback):
             else:
                 run.save()
         # A timed save is put off until the last one is complete. Rank 0's writer waits for all ranks, so it knows.
-        run.needs_backup = run.strategy.rank == 0 and self._is_timed_save_due and self._writer.wait(0)
+        run.needs_backup |= run.strategy.rank == 0 and self._is_timed_save_due and self._writer.wait(0)
 
     def save(self, run: Run) -> None:
         """Writes a checkpoint. Blocks if it's the last one, or if there's no RAM for a background copy of the state."""

@@ -109,7 +109,7 @@ def wait_for_output(output: AnyPath) -> None:
 def wait_for_worker_nodes(cluster: ClusterConfig) -> list[Node]:
     """Returns the nodes that can run a worker. If there are none and the cluster can grow, asks for one first."""
     if can_grow(list_nodes()):
-        remedy = "To export on this machine, set RAY_ADDRESS=local."
+        remedy = "Or run `raylm export` with RAY_ADDRESS=local, to use this machine."
         request_node(Demand("worker", 1, {"CPU": 1}, cluster.placement, "the export", remedy), cluster.start_timeout_s)
     return _select_workers(list_nodes(), cluster.placement)
 

@@ -1,6 +1,7 @@
 """Launches the worker function on Ray Train: what training/run.py passes to `TorchTrainer`."""
 
 import contextlib
+import math
 import os
 import re
 import socket
@@ -216,7 +217,7 @@ class _Restarts:
         cluster = self._job.config.cluster
         errors = self._errors
         self._errors = []
-        if (step := run.read_saved_step() or 0) > self._saved_step:
+        if (step := run.read_saved_step() or 0) != self._saved_step:
             self._saved_step = step
             self._num_failures = 0
         if not any(map(is_worker_preempted, errors)):
@@ -248,7 +249,8 @@ class _WorkerWait:
 
     def __init__(self, job: WorkerJob, channel: Channel) -> None:
         self._workers = make_worker_demand(job.config.cluster, job.resources)
-        self._timeout_s = job.config.cluster.start_timeout_s
+        # A trial may be waiting for the ones before it, so only its sweep can tell that there's no progress.
+        self._timeout_s = math.inf if job.is_trial else job.config.cluster.start_timeout_s
         self._channel = channel
         self._wait: ResourceWait | None = None
         self._is_reported = False

@@ -47,7 +47,9 @@ def test_the_wait_for_resources_is_reported_and_limited(
     from ray.train.v2._internal.execution.controller.state import InitializingState, RunningState
 
     config = load_config(TrainConfig, {"model.path": "m", "data.train": "d"})
-    job: Any = SimpleNamespace(config=config, run_dir=RunDir(tmp_path), resources=Resources(1, 2, use_gpu=True))
+    job: Any = SimpleNamespace(
+        config=config, run_dir=RunDir(tmp_path), resources=Resources(1, 2, use_gpu=True), is_trial=False
+    )
     clock = SimpleNamespace(now_s=0, monotonic=lambda: clock.now_s)
     monkeypatch.setattr("raylm.cluster.waiting.time", clock)
     monkeypatch.setattr("raylm.training.launch.ray_train.has_room", lambda demand: not is_full)
