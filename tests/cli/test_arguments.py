@@ -241,8 +241,8 @@ def test_one_name_means_one_thing_in_every_command(command: str) -> None:
 
 def test_a_sweep_passes_training_settings_on() -> None:
     config = load("sweep M data=f optimizer=lion 'lora={rank: 4}' seed=3 trials=2 'space.schedule={choice: [linear]}'")
-    assert config.set.keys() == {"model.path", "data.train", "optimizer.name", "lora.rank"}
-    assert (config.seed, config.budget.trials, list(config.space)) == (3, 2, ["schedule.name"])
+    assert config.set.keys() == {"model.path", "data.train", "optimizer.name", "lora.rank", "run.seed"}
+    assert (config.budget.trials, list(config.space)) == (2, ["schedule.name"])
 
 
 def test_an_engine_mapping_keeps_short_names() -> None:

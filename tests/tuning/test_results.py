@@ -101,11 +101,11 @@ def test_a_trial_that_overfits_is_ranked_by_its_best_epoch(
     assert Path(unlinked.export_dir, "model.safetensors").is_file()
     assert read_record(Path(unlinked.export_dir)).step == step
     assert not unlinked.export_failed
+    for name in ("", "best", "best/export"):
+        assert resolve_model(str(configs.dir.path / name)).weights == unlinked.export_dir
     exported = Path(unlinked.export_dir, "model.safetensors").stat()
     assert not finish_sweep(load_sweep(sweep), [trial], interrupted=False).export_failed
     assert Path(unlinked.export_dir, "model.safetensors").stat().st_ino == exported.st_ino
-    for name in ("", "best", "best/export"):
-        assert resolve_model(str(configs.dir.path / name)).weights == unlinked.export_dir
 
 
 def test_a_training_metric_keeps_and_exports_its_last_report(sweep: dict[str, Any], tmp_path: Path) -> None:

@@ -81,6 +81,7 @@ def driver(monkeypatch: pytest.MonkeyPatch) -> mock.MagicMock:
     functions.run_on_tune.side_effect = run_trials
     for name in ("connect_to_ray", "list_nodes", "check_trial_nodes"):
         monkeypatch.setattr(f"raylm.tuning.run.{name}", getattr(functions, name))
+    monkeypatch.setattr("raylm.tuning.resources.list_nodes", functions.list_nodes)
     monkeypatch.setattr("raylm.tuning.ray_tune.run_on_tune", functions.run_on_tune)
     return functions
 

@@ -124,3 +124,12 @@ def test_a_large_folder_samples_only_files_that_look_different(tmp_path: Path) -
     with pytest.raises(ColumnsError) as error:
         check_first_rows(list_files([SourceConfig(path=str(tmp_path))]), {}, ObjectiveConfig(), on_bad_row="error")
     assert error.value.where == f"{odd}: line 1"
+
+
+def test_a_vision_model_gets_the_images_of_a_late_file_whose_first_row_has_none(tmp_path: Path) -> None:
+    image = "data:image/png;base64,iVBORw0KGgo="
+    for number in range(10):
+        rows = [{"question": "q", "answer": "a", "figure": figure} for figure in (None, image if number == 9 else None)]
+        (tmp_path / f"{number}.jsonl").write_text("\n".join(map(json.dumps, rows)))
+    files = list_files([SourceConfig(path=str(tmp_path))], accepts_images=lambda: True)
+    assert ["figure" in str(file.aliases) for file in files[-2:]] == [False, True]
