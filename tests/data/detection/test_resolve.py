@@ -132,4 +132,4 @@ def test_a_vision_model_gets_the_images_of_a_late_file_whose_first_row_has_none(
         rows = [{"question": "q", "answer": "a", "figure": figure} for figure in (None, image if number == 9 else None)]
         (tmp_path / f"{number}.jsonl").write_text("\n".join(map(json.dumps, rows)))
     files = list_files([SourceConfig(path=str(tmp_path))], accepts_images=lambda: True)
-    assert ["figure" in str(file.aliases) for file in files[-2:]] == [False, True]
+    assert [file.columns for file in files[-2:]] == [{}, {"images": ("figure",)}]
