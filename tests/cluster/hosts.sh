@@ -39,7 +39,7 @@ host() {
   mount --rbind "$dir/root" /root
   mount --rbind "$dir/tmp" /tmp
   touch /tmp/.ready
-  while :; do sleep 1000 & wait $!; done # unlike `exec sleep`, it also waits for processes that lost their parent
+  while :; do sleep 1000 & wait $! || :; done # unlike `exec sleep`, it also waits for processes that lost their parent
 }
 
 # The first process of all hosts. It has the bridge that connects them.
