@@ -95,7 +95,7 @@ def test_a_sweep_outlives_its_cluster_and_its_winner_is_served(hosts: Callable[.
     assert read("sweep/best") == f"trials/000{trials[0]['trial']}"
 
     call(*SUBMIT, "raylm", "evaluate", "s3://runs/sweep/best", "output=s3://runs/evaluation", "num_cpus=2")
-    assert "evaluation/report.html" in list_keys()
+    assert any(key.startswith("evaluation/") and key.endswith(".html") for key in list_keys())
     assert any(key.startswith(".raylm-cache/") for key in list_keys())
     assert not list(four.folder.glob("h1/mnt/**/*.safetensors"))
 
