@@ -115,7 +115,8 @@ class TrialConfigs:
         self._checked: dict[str, ResolvedRun] = {}
         self._commits: dict[str, str] = {}
         self._auto_workers: dict[str, int] = {}
-        earlier = read_trials(sweep_dir.path) if sweep_dir.has_trials() else {}  # a working copy may be left over
+        is_left_over = sweep_dir.uri and not sweep_dir.has_trials()  # the working copy of a deleted sweep
+        earlier = {} if is_left_over else read_trials(sweep_dir.path)
         for number, trial in earlier.items():
             check_locations(sweep_dir.locate_trial(number).store, dict(trial.settings), named=self.config)
             for attempt in read_attempts(self.trial_dir(number)):

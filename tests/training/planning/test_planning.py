@@ -353,8 +353,8 @@ def test_what_would_stop_a_run_stops_its_plan(make_plan: Any, tmp_path: Path) ->
         make_plan("optimizer.name=adamv")
     with pytest.raises(ConfigError, match=r"'eval/los' is not a metric of this run. Did you mean eval/loss"):
         make_plan("data.eval_ratio=0.5", "checkpoint.metric=eval/los")
-    with pytest.raises(ConfigError, match="is a URI"):
-        make_plan("output=s3://bucket/run")
+    with pytest.raises(ConfigError, match="whole bucket"):
+        make_plan("output=s3://bucket")
     with pytest.raises(ConfigError, match="memory_gib"):
         make_plan(memory_gib=-1)
     (tmp_path / "run").mkdir()
