@@ -43,7 +43,7 @@ SWEEP = (
 @pytest.mark.slow
 @pytest.mark.timeout(2400)
 def test_a_sweep_outlives_its_cluster_and_its_winner_is_served(hosts: Callable[..., Hosts], tmp_path: Path) -> None:
-    """h4 is the storage. Each cluster has a head with one CPU, which is too few for a worker."""
+    """h4 is the storage. As in the templates, the head offers no CPUs."""
     four = hosts(4, shared_on="")
     inputs = four.folder / "h4/mnt"
     shutil.copytree(build_tiny_model(tmp_path / "model", hidden_size=128), inputs / "model")
@@ -65,7 +65,7 @@ def test_a_sweep_outlives_its_cluster_and_its_winner_is_served(hosts: Callable[.
     def read(key: str) -> str:
         return call("python", "-c", BUCKET + f"print(bucket.Object('{key}').get()['Body'].read().decode(), end='')")
 
-    four.start_ray(1, 2, 2, **VARIABLES)
+    four.start_ray(0, 3, 3, **VARIABLES)
     job = four.start("h4", *SUBMIT, *SWEEP)
     wait_until(
         lambda: job.poll() is not None or "sweep/trials/0001/checkpoints/step-00000020/checkpoint.json" in list_keys(),
@@ -81,7 +81,7 @@ def test_a_sweep_outlives_its_cluster_and_its_winner_is_served(hosts: Callable[.
     states = [json.loads(read(f"sweep/trials/000{number}/trial.json"))["state"] for number in (0, 1)]
     assert states == ["finished", "unfinished"]
 
-    four.start_ray(1, 2, 2, **VARIABLES)
+    four.start_ray(0, 3, 3, **VARIABLES)
     call(*SUBMIT, *SWEEP)
     trials = list(csv.DictReader(io.StringIO(read("sweep/results.csv"))))
     assert {(trial["optimizer.name"], trial["state"]) for trial in trials} == {
