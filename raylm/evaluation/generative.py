@@ -7,9 +7,8 @@ import json
 import math
 import re
 from collections.abc import Mapping, Sequence
-from contextlib import closing, suppress
+from contextlib import closing
 from dataclasses import replace
-from decimal import Decimal, InvalidOperation
 from typing import TYPE_CHECKING
 
 from raylm.cluster.connection import require_ray
@@ -25,6 +24,7 @@ from raylm.data.templates.resolve import PLAIN, find_reasoning_markers
 from raylm.engines.vllm_engine import load_engine_tokenizer
 from raylm.errors import ConfigError, DataError
 from raylm.evaluation.jobs import Job
+from raylm.evaluation.labels import normalize_answer
 from raylm.evaluation.results import Results, RowResult
 from raylm.evaluation.stopping import cut_at_stop_string, may_restate
 from raylm.evaluation.tasks import DATASET_PROMPT, Question, build_messages, format_content
@@ -137,7 +137,7 @@ def grade_completion(
     if question.is_correct:
         is_correct = not has_only_thought and question.is_correct(text)
     else:
-        is_correct = answer is not None and _normalize(answer) == _normalize(expected)
+        is_correct = answer is not None and normalize_answer(answer) == normalize_answer(expected)
     is_compared_whole = task.pattern == WHOLE_ANSWER and not question.is_correct
     may_match = not is_compared_whole or may_become(_get_certain_answer(completion, may_think=may_think), expected)
     return {
@@ -240,20 +240,3 @@ def _grade_reward(task: TaskConfig, question: Question, completion: Completion, 
         "unknown": ["reward"] if is_unfinished(completion) and question.has_end else [],
         "rewards": {name: reward for name, reward in by_source if len(task.rewards) > 1 and not math.isnan(reward)},
     }
-
-
-def _normalize(answer: str) -> object:
-    """Returns the value to compare: parsed JSON, a number (1,000 equals 1000.0), or else lowercase text."""
-    if answer.lstrip().startswith(("{", "[")):
-        with suppress(ValueError, RecursionError, InvalidOperation):
-            return json.loads(answer, parse_int=_parse_json_number, parse_float=_parse_json_number)
-    digits = re.sub(r"(,|\{,\})(?=\d{3}(?!\d)|$)", "", answer).replace("\N{MINUS SIGN}", "-")
-    with suppress(InvalidOperation):
-        number = Decimal(digits)
-        if number.is_finite() and not re.match(r"0\d", digits):  # with a leading zero, it's an ID or a ZIP code
-            return number
-    return " ".join(answer.lower().split())
-
-
-def _parse_json_number(text: str) -> tuple[Decimal]:
-    return (Decimal(text),)  # a bare 1 would equal true
