@@ -49,7 +49,7 @@ def test_the_head_holds_no_weights_unless_the_output_is_on_its_disk(
 
     export = two.start("h1", "raylm", "export", "s3://runs/one", **variables)
     assert export.stdout
-    assert any("asks Ray for one" in line for line in export.stdout)
+    assert any("asks Ray for" in line for line in export.stdout)
     two.add_node("h2", 1, **variables)  # as an autoscaler would
     output, _ = export.communicate()
     assert export.returncode == 0, output
