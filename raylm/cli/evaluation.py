@@ -25,14 +25,14 @@ def add(commands: Commands) -> None:
 
 
 def _evaluate(options: Namespace) -> int:
-    from raylm.config.evaluation import EvaluateConfig
+    from raylm.config.evaluation import ComparisonConfig, EvaluateConfig
     from raylm.config.load import load_config
 
     with contextlib.redirect_stdout(sys.stderr):
-        if options.compare and (options.config or options.overrides):
-            raise ConfigError("--compare", "reads saved results, so it doesn't take a model or settings.")
+        if options.compare and options.config:
+            raise ConfigError("--compare", "reads saved results, so it doesn't take a model.")
         if options.compare:
-            result = raylm.compare(*options.compare)
+            result = raylm.compare(*options.compare, **dict(load_config(ComparisonConfig, None, options.overrides)))
         else:
             config = load_config(EvaluateConfig, options.config, options.overrides)
             from raylm.evaluation.candidates import locate_models

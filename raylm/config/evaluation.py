@@ -25,6 +25,7 @@ MetricName = Literal[
     "finished",
     "win_rate",
 ]
+Margins = dict[str, Annotated[float, Field(ge=0, allow_inf_nan=False)]]
 ANSWER_METRICS = ("exact_match", "chrf", "finished")
 """Metrics for which the model generates an answer to each row of a dataset."""
 
@@ -108,6 +109,15 @@ class JudgeConfig(BatchSamplingConfig, InferenceConfig):
     """Tells the judge what makes an answer better."""
 
 
+class ComparisonConfig(BaseConfig):
+    """The settings of `EvaluateConfig` that also apply to saved results."""
+
+    metrics: tuple[MetricName, ...] = ()
+    """Metrics to report."""
+    margin: Margins = {}
+    """The largest acceptable drop in a metric."""
+
+
 class EvaluateConfig(BatchSamplingConfig, InferenceConfig):
     """Configuration for `raylm evaluate`: a model, tasks or datasets, and a model to compare with.
 
@@ -151,7 +161,11 @@ class EvaluateConfig(BatchSamplingConfig, InferenceConfig):
     metrics: tuple[MetricName, ...] = ()
     """Metrics to report. `exact_match`, `chrf` and `finished` (the share that end by themselves) score generated
     answers to `data`. `loss` is the negative log-likelihood in nats per token; `loss_per_byte` is comparable across
-    tokenizers. Default: accuracy for tasks and preference pairs, loss and perplexity for other datasets."""
+    tokenizers. Default: accuracy for tasks and preference pairs, loss and perplexity for other datasets, and
+    also `exact_match` if the references are labels."""
+    margin: Margins = {}
+    """The largest acceptable drop in a metric, as in `margin.exact_match=0.05` for five points. `--fail-if worse` then
+    only passes if the 95% interval rules out a larger one."""
     find_near_duplicates: bool = True
     """When evaluating a run, reread its training data to report near duplicates and keep training rows out of
     comparisons."""

@@ -148,6 +148,12 @@ class PromptParser:
         """Loads a row from JSON and applies `columns`, but no aliases. See `as_row_problem` for errors."""
         return rename_columns(load_json(text), self.columns)
 
+    def load_mapped(self, text: str) -> dict[str, Any]:
+        """Returns the columns that `load` renames, under their own names."""
+        mapped = get_mapped_columns(self.columns)
+        original = load_json(text) if mapped else {}
+        return {name: value for name, value in original.items() if name in mapped}
+
     def parse(self, row: Mapping[str, Any], declared_format: str = "") -> ParsedRow:
         """Parses a row returned by `load`.
 
@@ -316,12 +322,13 @@ class PromptOptions:
 
 
 def serialize_reward_arguments(
-    row: Mapping[str, Any], messages: Sequence[Mapping[str, Any]], options: Mapping[str, Any]
+    row: Mapping[str, Any], mapped: Mapping[str, Any], messages: Sequence[Mapping[str, Any]], options: Mapping[str, Any]
 ) -> str:
     """Returns the arguments of reward functions as JSON text (PROMPTS_SCHEMA).
 
     Args:
         row: The dataset row.
+        mapped: From `PromptParser.load_mapped`.
         messages: The input of the model.
         options: `tools` and `chat_template_kwargs`.
     """
@@ -332,10 +339,17 @@ def serialize_reward_arguments(
     prompt = messages if is_chat else messages[-1]["content"]
     columns = {key: value for key, value in row.items() if fold_name(key) != "prompt"}
     arguments = {"prompt": prompt, "columns": columns}
+    if mapped:
+        arguments["mapped"] = mapped
     prompt_is_whole_input = not any(options.values()) and (is_chat or len(messages) == 1)
     if not prompt_is_whole_input:
         arguments["template_input"] = {"messages": messages, **options}
     return json.dumps(arguments, ensure_ascii=False)
+
+
+def get_reward_columns(arguments: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns the columns in parsed reward arguments. A renamed column is there under both names."""
+    return {**arguments.get("mapped", {}), **arguments["columns"]}
 
 
 def _get_conversation(row: ParsedRow) -> tuple[list[Message], list[Tool]]:

@@ -14,7 +14,7 @@ from raylm.config.evaluation import EvaluateConfig
 from raylm.data.duplicates.search import DuplicateExample, NearDuplicates
 from raylm.evaluation.jobs import Job
 from raylm.evaluation.report import TaskResult, summarize_results
-from raylm.evaluation.results import Results
+from raylm.evaluation.results import Results, is_counted
 from raylm.evaluation.statistics import METRICS, MIN_ROWS
 from raylm.evaluation.training_rows import convert_questions, convert_rows, search_training_rows
 from raylm.models.resolved import Ancestor
@@ -120,7 +120,7 @@ def summarize_without_duplicates(
     reduced_tasks = set()
     remaining: dict[str, Results] = {model: {} for model in models}
     for task, num_rows in {result.task: result.rows for result in results if result.metric in METRICS}.items():
-        scored = [{line["id"] for line in lines[task] if "error" not in line} for lines in models.values()]
+        scored = [{line["id"] for line in lines[task] if is_counted(line)} for lines in models.values()]
         common = set.intersection(*scored)
         kept = common.difference(*(found.ids + found.exact_ids for found in rows.get(task, {}).values()))
         if len(kept) < min(num_rows, MIN_ROWS):

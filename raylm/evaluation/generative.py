@@ -19,16 +19,15 @@ from raylm.config.inference import InferenceConfig
 from raylm.config.names import map_marked
 from raylm.config.rollout import RolloutConfig, name_reward_sources
 from raylm.data.formats.reasoning import ReasoningMarkers, split_reasoning
-from raylm.data.schema import strip_markup_ends
 from raylm.data.templates.resolve import PLAIN, find_reasoning_markers
 from raylm.engines.vllm_engine import load_engine_tokenizer
 from raylm.errors import ConfigError, DataError
 from raylm.evaluation.jobs import Job
-from raylm.evaluation.labels import normalize_answer
-from raylm.evaluation.results import Results, RowResult
+from raylm.evaluation.labels import Labels, normalize_answer
+from raylm.evaluation.results import Results, RowResult, is_counted
 from raylm.evaluation.stopping import cut_at_stop_string, may_restate
 from raylm.evaluation.tasks import DATASET_PROMPT, Question, build_messages, format_content
-from raylm.evaluation.truncation import TRUNCATED, is_unfinished, may_become
+from raylm.evaluation.truncation import FAILED_REWARD, TRUNCATED, is_unfinished, may_become
 from raylm.inference.backends.codec import locate_tokenizer_files
 from raylm.inference.backends.protocol import Completion, Refusal, Request, make_row_sampling
 from raylm.rollouts.scores import Status, find_most_common_problem
@@ -37,12 +36,6 @@ from raylm.storage.absolute_paths import make_path_absolute
 if TYPE_CHECKING:
     from raylm.rollouts.rewards import CombinedScore
 
-_UNSCORED = {
-    Status.NO_OPINION: "without a reward",
-    Status.FAILED: "with a failed reward",
-    Status.DIVERGED: "with a diverged reward",
-}
-"""The `error_kind` of the results without a reward."""
 _NO_ANSWER = "without an answer"
 _STOPPED = "ended by a stop string"
 
@@ -92,6 +85,7 @@ def grade_job(
     scores = (
         _score_with_rewards(config, model, task, answered) if answered and task.rewards and not job.is_judged else {}
     )
+    labels = Labels(question.reference for question in job.rows) if job.has_labels else None
     for question, completion in answered:
         if job.is_judged:
             line = _prepare_for_judge(question, completion)
@@ -103,7 +97,11 @@ def grade_job(
                 line["finished"] = completion.finish_reason == "stop" and question.id not in stopped
         else:
             line = grade_completion(task, question, completion, may_think=may_think)
-        if "error" not in line:
+        if labels and question.reference and is_counted(line):
+            _grade_label(
+                line, labels, question, completion.parsed.answer if task.rewards else str(line["answer"] or "")
+            )
+        if is_counted(line):
             notes = {TRUNCATED: completion.finish_reason == "length", _STOPPED: question.id in stopped}
             line["notes"] = [*line.get("notes", ()), *(note for note, applies in notes.items() if applies)]
             line["text"] = completion.parsed.text
@@ -155,7 +153,7 @@ def grade_answer(task: TaskConfig, question: Question, completion: Completion, *
     """Returns a dataset row's exact match and chrF. The arguments are `grade_completion`'s."""
     from sacrebleu import sentence_chrf
 
-    reference = strip_markup_ends(split_reasoning(question.choices[0]).answer).strip()
+    reference = question.reference
     if not reference:
         return {"id": question.id, "error": "has no text answer to compare with.", "error_kind": "empty"}
     line = grade_completion(task, replace(question, choices=(reference,)), completion, may_think=may_think)
@@ -167,6 +165,14 @@ def grade_answer(task: TaskConfig, question: Question, completion: Completion, *
         line["unknown"].append("chrf")
         line["best_chrf"] = max(line["chrf"], sentence_chrf(start + reference[len(start) :], [reference]).score)
     return line
+
+
+def _grade_label(line: RowResult, labels: Labels, question: Question, answer: str) -> None:
+    line["label"] = labels.get(question.reference) or question.reference
+    line["predicted_label"] = labels.find(answer)
+    for key in ("exact_match", "correct"):
+        if key in line and labels.get(answer) == line["label"]:
+            line[key] = True
 
 
 def _get_certain_answer(completion: Completion, *, may_think: bool) -> str:
@@ -213,7 +219,7 @@ def _score_with_rewards(
     totals = [rating.score for rating in scores.values()]
     if all(score.status != Status.SCORED for score in totals):
         problem = f"no completion has a reward. {find_most_common_problem(totals)}."
-        raise ConfigError("rewards", problem, "Fix this, and try again.")
+        raise ConfigError("rewards", problem, "Fix this. For a bad answer, return a low score.")
     return scores
 
 
@@ -227,15 +233,20 @@ def _load_reasoning_markers(model: InferenceConfig) -> tuple[ReasoningMarkers, .
 
 def _grade_reward(task: TaskConfig, question: Question, completion: Completion, rating: "CombinedScore") -> RowResult:
     score = rating.score
-    if score.status != Status.SCORED:
-        return {"id": question.id, "error": f"{score.problem}.", "error_kind": _UNSCORED[score.status]}
+    if score.status == Status.NO_OPINION:
+        return {"id": question.id, "error": f"{score.problem}.", "error_kind": "without a reward"}
     prompt = question.prompts[0]
-    by_source = zip(name_reward_sources(task.rewards), rating.by_source, strict=True)
-    return {
+    line: RowResult = {
         "id": question.id,
         "question": prompt if isinstance(prompt, str) else format_content(prompt[-1]),
         "expected": question.choices[0],
         "answer": completion.parsed.text,
+    }
+    if score.status != Status.SCORED:
+        error = f"{score.problem}. Return a low score for a bad answer instead."
+        return line | {"error": error, "error_kind": FAILED_REWARD, "notes": [FAILED_REWARD], "unknown": ["reward"]}
+    by_source = zip(name_reward_sources(task.rewards), rating.by_source, strict=True)
+    return line | {
         "reward": score.reward,
         "unknown": ["reward"] if is_unfinished(completion) and question.has_end else [],
         "rewards": {name: reward for name, reward in by_source if len(task.rewards) > 1 and not math.isnan(reward)},

@@ -1,7 +1,7 @@
 """Reads an evaluation's tasks and datasets before any model is loaded."""
 
 import logging
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from typing import Any
@@ -15,21 +15,29 @@ from raylm.data.detection.resolve import SourceFile
 from raylm.data.detection.rows import FileRow
 from raylm.data.duplicates.texts import read_row_text
 from raylm.data.files.readers import format_position
+from raylm.data.formats.hashes import SplitHashes, hash_row
 from raylm.data.problems import BARE_ROWS, ERROR_REASONS
 from raylm.data.prompts import PromptUse, check_prompt_columns, is_trained_bare
+from raylm.data.schema import MESSAGE_LISTS
 from raylm.data.templates.resolve import AUTO, PLAIN, applies_to_text2text
 from raylm.data.tokenization.source import TokenizerSource
 from raylm.engines.tool_parsers import lacks_chat_template, read_own_template
 from raylm.errors import ConfigError, DataError
+from raylm.evaluation.gate import check_margins
+from raylm.evaluation.groups import group_rows
 from raylm.evaluation.harness import read_task
+from raylm.evaluation.labels import are_labels
+from raylm.evaluation.results import ANSWERED, JUDGED, RowResult
 from raylm.evaluation.statistics import METRICS, check_metrics
 from raylm.evaluation.tasks import (
     DATASET_PROMPT,
+    Question,
     SourceRow,
     build_dataset_questions,
     digest_images,
     load_tasks,
     read_source_rows,
+    spread_rows,
 )
 from raylm.models.tokenizer import load_tokenizer
 from raylm.runs.resolve import resolve_models
@@ -37,6 +45,8 @@ from raylm.storage.filesystem import format_path
 from raylm.utils.keys import compute_key
 
 logger = logging.getLogger(__name__)
+
+_LABEL_SAMPLE_ROWS = 1000
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -48,6 +58,8 @@ class Job:
         task: None for a dataset whose own text is scored.
         source_rows: The rows of a dataset, whose `file` is an index into `files`. Empty for a task.
         digests: Row id -> a digest of its content. Two results are compared only if they have the same one.
+        groups: Row id -> the `group` and `is_divided` of its results.
+        has_labels: Whether the references are labels (labels.py).
     """
 
     name: str
@@ -56,7 +68,9 @@ class Job:
     task: TaskConfig | None = None
     source_rows: Sequence[SourceRow] = ()
     digests: Mapping[int, str] = field(default_factory=dict)
+    groups: Mapping[int, RowResult] = field(default_factory=dict)
     is_judged: bool = False
+    has_labels: bool = False
 
     @property
     def ids(self) -> list[int]:
@@ -115,7 +129,8 @@ def read_task_jobs(config: EvaluateConfig) -> list[Job]:
     jobs = []
     for name, task in load_tasks(config.tasks, config.suite, config.task_data).items():
         task, files, questions = read_task(name, resolve_models(task), config.task_data, config.max_rows)
-        jobs.append(Job(name, files, questions, task))
+        has_labels = task.choices is None and are_labels((each.group, each.reference) for each in questions)
+        jobs.append(Job(name, files, questions, task, has_labels=has_labels))
     return jobs
 
 
@@ -139,25 +154,26 @@ def read_dataset_jobs(config: EvaluateConfig, folder: str | None = None, model: 
         dataset.log_layouts()
         dataset.check_columns(PROMPTS if has_only_prompts else SUPERVISED)
         files = dataset.files
-        source_rows = read_source_rows(files, config.max_rows)
+        all_rows = read_source_rows(files, None)
+        source_rows = spread_rows(all_rows, config.max_rows)
         first = None if config.rewards else _read_first_row(config, files, is_needed=not has_only_prompts)
         is_plain = _is_bare(first, config.template, folder)
         if is_plain and config.template not in (AUTO, PLAIN):
             logger.warning("%s: template isn't used, because %s", format_path(source.path), BARE_ROWS)
+        is_pair = first is not None and first.row_kind == PAIRS
+        answer_config = config.replace({"template": PLAIN}) if is_plain else config
+        # A few rows from many classes share no references, so the rest of the file helps to decide.
+        sample = spread_rows(all_rows, config.max_rows and max(config.max_rows, _LABEL_SAMPLE_ROWS))
+        questions = _read_questions(answer_config, files, sample)
+        has_labels = not is_pair and are_labels((question.group, question.reference) for question in questions)
         if config.rewards or config.scores_answers or config.judge:
-            answer_config = config.replace({"template": PLAIN}) if is_plain else config
-            job = _build_generative_job(answer_config, source, files, source_rows)
-        if config.judge:
-            jobs.append(replace(job, name=f"{job.name}-judged", is_judged=True))
-        if config.rewards:
-            jobs.append(job)
-        elif config.scores_answers:
-            if not any(question.choices[0] for question in job.rows):
-                raise DataError(job.name, "has no answers to compare with.", "Add them, or remove metrics.")
-            jobs.append(replace(job, name=f"{job.name}-answers"))  # stored next to the same file's loss
+            jobs += _list_generative_jobs(answer_config, source, files, source_rows, has_labels=has_labels)
+        elif has_labels:  # a loss can't show that a model only guesses
+            ids = {question.id for question in _read_questions(answer_config, files, source_rows) if question.reference}
+            if answerable := [row for row in source_rows if row.number in ids]:
+                jobs += _list_generative_jobs(answer_config, source, files, answerable, has_labels=True)
         if not config.scores_rows:
             continue
-        is_pair = first is not None and first.row_kind == PAIRS
         # The tokenizer of the rows knows the files of all datasets.
         rows = [replace(row, file=row.file + num_files, is_pair=is_pair) for row in source_rows]
         num_samples = min(config.sample_completions, len(rows))
@@ -171,6 +187,10 @@ def read_dataset_jobs(config: EvaluateConfig, folder: str | None = None, model: 
 def check_jobs(config: EvaluateConfig, jobs: Sequence[Job]) -> None:
     """Raises RaylmError for metrics and rewards that cannot be used, and for two jobs with the same name."""
     check_metrics(config.metrics, {metric for job in jobs for metric in job.metrics})
+    defaults = {job.metrics[0] for job in jobs}
+    if "loss" in defaults:
+        defaults |= {"perplexity", "loss_per_byte"}  # the latter if the tokenizers turn out to differ
+    check_margins(config.margin, {*config.metrics, *defaults})
     for job in jobs:
         if job.task and job.task.rewards:
             use = _check_task_rewards(job.task.rewards, job.rows[0].row, has_server=config.has_server)
@@ -183,7 +203,7 @@ def check_jobs(config: EvaluateConfig, jobs: Sequence[Job]) -> None:
 
 
 def add_digests(config: EvaluateConfig, job: Job, folders: Sequence[str | None]) -> Job:
-    """Returns a job with its `digests`.
+    """Returns a job with its `digests` and `groups`.
 
     Args:
         folders: The models' tokenizer folders. A pretokenized row is identified by the tokens that its ids stand for.
@@ -191,9 +211,12 @@ def add_digests(config: EvaluateConfig, job: Job, folders: Sequence[str | None])
     Raises:
         DataError: They differ between the models.
     """
+    if job.task:
+        job = replace(job, groups={question.id: {"group": question.group} for question in job.rows})
     if not job.source_rows:
         return replace(job, digests={question.id: question.digest for question in job.rows})
     digests = {}
+    hashes = {}
     image_digests = job.image_digests
     vocabularies: list[dict[str, str]] = []
     for row in job.source_rows:
@@ -211,17 +234,23 @@ def add_digests(config: EvaluateConfig, job: Job, folders: Sequence[str | None])
                 "Set data to a file that has the rows as text, or compare models that share a tokenizer.",
             )
         columns = {**file.columns, **{key: name for name, key in file.aliases.items()}}
-        images = image_digests.get(row.number, ()) if job.task else _digest_scored_images(config, row, file)
+        images = image_digests.get(row.number, ())
+        if not job.task:
+            images, hashes[row.number] = _hash_scored_row(config, row, file)
         digests[row.number] = compute_key(row.raw.text, columns, *readings, *images)
-    return replace(job, digests=digests)
+    return replace(job, digests=digests, groups=job.groups or group_rows(hashes))
 
 
-def _digest_scored_images(config: EvaluateConfig, row: SourceRow, file: SourceFile) -> tuple[str, ...]:
+def _hash_scored_row(config: EvaluateConfig, row: SourceRow, file: SourceFile) -> tuple[tuple[str, ...], SplitHashes]:
+    """Returns the digests of a row's images, and its hashes."""
     with suppress(Exception):  # whatever is wrong with the row becomes its result when it's scored
         parsed = _as_dataset(config, [file]).parse(0, row.raw)
-        if parsed.kind == "image_text":
-            return digest_images(parsed.fields["messages"], file.path)
-    return ()
+        messages = (
+            [message for key in MESSAGE_LISTS for message in parsed.fields.get(key, ())] if parsed.has_images else []
+        )
+        images = digest_images(messages, file.path)
+        return images, hash_row(parsed, images)
+    return (), SplitHashes(row.number, (row.number,))
 
 
 def _check_task_rewards(rewards: RewardSources, row: str, *, has_server: bool) -> PromptUse:
@@ -284,12 +313,33 @@ def _as_dataset(config: EvaluateConfig, files: Sequence[SourceFile]) -> FileData
     return FileDataset(tuple(files), DataConfig(train=config.data, role_map=config.role_map))
 
 
-def _build_generative_job(
-    config: EvaluateConfig, source: EvalSourceConfig, files: Sequence[SourceFile], rows: Sequence[SourceRow]
-) -> Job:
-    is_chat = config.template != PLAIN
-    task = TaskConfig(data=source, prompt=DATASET_PROMPT, chat=is_chat, rewards=config.rewards)
-    return Job(source.metric_name, files, build_dataset_questions(config, files, rows), task, rows)
+def _read_questions(
+    config: EvaluateConfig, files: Sequence[SourceFile], rows: Sequence[SourceRow]
+) -> Iterator[Question]:
+    for row in rows:
+        with suppress(DataError):  # the row's own job reports its problem
+            yield from build_dataset_questions(config, files, [row])
+
+
+def _list_generative_jobs(
+    config: EvaluateConfig,
+    source: EvalSourceConfig,
+    files: Sequence[SourceFile],
+    rows: Sequence[SourceRow],
+    *,
+    has_labels: bool,
+) -> list[Job]:
+    task = TaskConfig(data=source, prompt=DATASET_PROMPT, chat=config.template != PLAIN, rewards=config.rewards)
+    questions = build_dataset_questions(config, files, rows)
+    job = Job(source.metric_name, files, questions, task, rows, has_labels=has_labels)
+    jobs = [replace(job, name=job.name + JUDGED, is_judged=True)] if config.judge else []
+    if config.rewards:
+        return [*jobs, job]
+    if config.judge and not config.scores_answers:
+        return jobs
+    if not any(question.choices[0] for question in questions):
+        raise DataError(job.name, "has no answers to compare with.", "Add them, or remove metrics.")
+    return [*jobs, replace(job, name=job.name + ANSWERED)]
 
 
 def _load_vocabulary(config: EvaluateConfig, folder: str) -> dict[str, str]:

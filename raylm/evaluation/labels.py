@@ -1,9 +1,81 @@
-"""Decides when two answers are the same."""
+"""Decides when two answers are the same, recognizes label data, and tests whether a model only guesses its labels."""
 
 import json
 import re
+from collections import Counter
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from decimal import Decimal, InvalidOperation
+
+import numpy as np
+
+from raylm.evaluation.results import RowResult
+
+_MAX_LABEL_CHARS = 64
+_MAX_LABEL_WORDS = 8
+"""Banking77's longest intent has eight. Anything longer is a canned reply, whose wording needn't fit the question."""
+_NUM_SHUFFLES = 2000
+_MAX_LUCKY_SHARE = 0.025
+"""How often a guesser may pass the test: as often as an equal model may be called better."""
+
+
+class Labels:
+    """A task's labels. Case, spacing and a final full stop don't tell them apart."""
+
+    def __init__(self, references: Iterable[str]) -> None:
+        self._spellings: dict[str, str] = {}
+        for reference in filter(None, references):
+            self._spellings.setdefault(_identify_label(reference), reference)
+        longest_first = sorted((_remove_full_stop(label) for label in self._spellings.values()), key=len, reverse=True)
+        self._mention = re.compile(rf"(?i)(?<![\w-])(?:{'|'.join(map(re.escape, longest_first))})(?![\w-])")
+
+    def get(self, answer: str) -> str | None:
+        """Returns the label that an answer equals, as its first reference spells it."""
+        return self._spellings.get(_identify_label(answer))
+
+    def find(self, answer: str) -> str | None:
+        """Returns the label that an answer equals or, since a reward or a judge may accept a sentence, last names."""
+        mentions = self._mention.findall(answer)
+        return self.get(answer) or (self.get(mentions[-1]) if mentions else None)
+
+
+def are_labels(rows: Iterable[tuple[str, str]]) -> bool:
+    """Returns whether there are at least two references, all short, and most questions share theirs with another.
+
+    Args:
+        rows: Each row's group and reference, which may be empty. They're read only until one is long.
+    """
+    distinct = set()
+    for group, reference in rows:
+        if len(reference) > _MAX_LABEL_CHARS or len(reference.split()) > _MAX_LABEL_WORDS:
+            return False
+        distinct.add((group, reference and _identify_label(reference)))
+    counts = Counter(label for _, label in distinct if label)
+    return len(counts) > 1 and sum(count for count in counts.values() if count > 1) > len(distinct) / 2
+
+
+def find_most_common_label(lines: Sequence[RowResult]) -> tuple[str, float] | None:
+    """Returns the most common label and its share of the rows, or None for other data."""
+    counts = Counter(line["label"] for line in lines if "label" in line)
+    return next(((label, count / len(lines)) for label, count in counts.most_common(1)), None)
+
+
+def may_be_guessing(lines: Sequence[RowResult]) -> bool:
+    """Returns whether a model's labels match their own references no more often than they match shuffled ones.
+
+    This permutation test is blind to class imbalance, so a useful classifier passes even if it scores below the most
+    common label. It takes one row from each group, and is False for other data.
+    """
+    rows = {line.get("group", line["id"]): line for line in lines if "label" in line}.values()
+    if not rows:
+        return False
+    numbers: dict[str | None, int] = {None: -1}
+    expected = np.array([numbers.setdefault(line["label"], len(numbers)) for line in rows])
+    predicted = np.array([numbers.get(line["predicted_label"], -1) for line in rows])
+    num_matches = (predicted == expected).sum()
+    rng = np.random.default_rng(0)
+    num_as_good = sum((predicted == rng.permutation(expected)).sum() >= num_matches for _ in range(_NUM_SHUFFLES))
+    return bool(num_as_good > _MAX_LUCKY_SHARE * _NUM_SHUFFLES)
 
 
 def normalize_answer(answer: str) -> object:
@@ -17,6 +89,14 @@ def normalize_answer(answer: str) -> object:
         if number.is_finite() and not re.match(r"0\d", digits):  # with a leading zero, it's an ID or a ZIP code
             return number
     return " ".join(answer.lower().split())
+
+
+def _identify_label(text: str) -> str:
+    return json.dumps(normalize_answer(_remove_full_stop(text)), sort_keys=True, default=float)
+
+
+def _remove_full_stop(text: str) -> str:
+    return re.sub(r"(?<=[^.])[.\u3002]$", "", text.strip())
 
 
 def _parse_json_number(text: str) -> tuple[Decimal]:

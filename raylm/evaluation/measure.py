@@ -73,17 +73,15 @@ class Measurement:
             if not (job.is_generative and self._plan.config.is_server):  # its refusals aren't stored
                 (self._completions if job.is_generative else self._scores)[job].clear()  # the cause may be temporary
             raise DataError(f"task {job.name}", f"no row could be scored: {lines[0]['error']} ({self._candidate.name})")
-        return [{**line, "row_digest": job.digests[line["id"]]} for line in lines]
+        return [line | job.groups[line["id"]] | {"row_digest": job.digests[line["id"]]} for line in lines]
 
     def _open_cache(self, job: Job, value_type: TypeAdapter[ValueT]) -> CacheEntry[ValueT]:
         is_chat = job.task is None or job.task.chat
         model = compute_model_key(self._plan.config, generates=job.is_generative, is_chat=is_chat)
         if not job.is_generative:
             return self._cache.open(value_type, self._candidate, model, job.compute_scoring_key(self._config))
-        rows = [
-            _identify(row, request, None)
-            for row, request in build_requests(self._config, self._plan.config, job).items()
-        ]
+        requests = build_requests(self._config, self._plan.config, job)
+        rows = [_identify(row, replace(request, answer_stop=()), None) for row, request in requests.items()]
         return self._cache.open(value_type, self._candidate, model, rows, job.image_digests)
 
     def _score(self) -> None:
@@ -175,6 +173,8 @@ def _generate(
             entry.rows[key] = result
             if isinstance(result, Completion) and result.finish_reason == "stop":  # holds for any limit that it fits
                 length = min(filter(None, (result.completion_tokens, limit)))
+                if not any(stop in result.parsed.answer for stop in request.answer_stop):  # and for any metric
+                    request = replace(request, answer_stop=())
                 entry.add({_identify(row, request, None): replace(result, completion_tokens=length)})
             elif isinstance(result, Completion) or not model.plan.config.is_server:  # a server may accept it next time
                 entry.add({key: result})
@@ -183,9 +183,10 @@ def _generate(
 
 def _look_up(entry: CacheEntry[Completion | Refusal], row: int, request: Request) -> Completion | Refusal | None:
     limit = request.sampling.max_tokens
-    finished = entry.rows.get(_identify(row, request, None))
-    if isinstance(finished, Completion) and finished.completion_tokens <= (limit or 0):
-        return finished
+    for answer_stop in ((), request.answer_stop):
+        finished = entry.rows.get(_identify(row, replace(request, answer_stop=answer_stop), None))
+        if isinstance(finished, Completion) and finished.completion_tokens <= (limit or 0):
+            return finished
     return entry.rows.get(_identify(row, request, limit))
 
 

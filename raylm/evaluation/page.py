@@ -129,14 +129,13 @@ def add_evaluation_to_run(
 
 
 def _list_verdicts(results: Sequence[TaskResult]) -> list[ShownVerdict]:
-    """Returns the verdicts with any `worse` first, so that a headline with room for a few can't hide a regression."""
     tasks_with_loss = {result.task for result in results if result.metric == "loss"}
     verdicts = []
     for result in results:
         if result.verdict and (result.metric != "perplexity" or result.task not in tasks_with_loss):
             change = " → ".join(format_metric(result.metric, score.value) for score in result.scores.values())
             verdicts.append(ShownVerdict(result.task, result.metric, result.rows, change, result.verdict))
-    return sorted(verdicts, key=lambda shown: shown.verdict != "worse")
+    return verdicts
 
 
 def _is_before_and_after(explicit: EvaluateConfig, model: ResolvedModel) -> bool:

@@ -8,7 +8,8 @@ from typing import Literal
 
 from raylm.config.evaluation import ANSWER_METRICS
 from raylm.errors import DataError, join_names
-from raylm.evaluation.results import Results, RowResult
+from raylm.evaluation.labels import find_most_common_label, may_be_guessing
+from raylm.evaluation.results import Results, RowResult, name_dataset
 from raylm.evaluation.statistics import (
     METRICS,
     MIN_ROWS,
@@ -18,10 +19,18 @@ from raylm.evaluation.statistics import (
     compare_with_chance,
     compute_chance_accuracy,
     correct_p_values,
+    count_groups,
     estimate_metric,
 )
-from raylm.evaluation.truncation import NO_JUDGMENT, TRUNCATED, list_tied, settle_unknown
-from raylm.evaluation.verdicts import Check, UnusedRows, Verdict, decide_verdict, group_unused
+from raylm.evaluation.truncation import (
+    FAILED_REWARD,
+    NO_JUDGMENT,
+    TRUNCATED,
+    fill_failed_rewards,
+    list_tied,
+    settle_unknown,
+)
+from raylm.evaluation.verdicts import UnusedRows, Verdict, decide_verdict, group_unused
 from raylm.utils.formatting import align_columns, format_count
 
 Unused = dict[str, dict[str, list[UnusedRows]]]
@@ -30,10 +39,14 @@ Unused = dict[str, dict[str, list[UnusedRows]]]
 _Ending = Literal["as graded", "best", "worst", "worst with ties"]
 """How the unknown rows turn out for the new model."""
 
+_RESUME = "(with resume=true, a server is only asked for what's missing)"
 _DOUBTS = {
-    TRUNCATED: "finishing the truncated answers could change the verdict. Raise max_tokens",
-    NO_JUDGMENT: "the missing judgments could change the verdict. Raise judge.max_tokens, or use another judge",
+    TRUNCATED: f"finishing the truncated answers could change the verdict. Raise max_tokens {_RESUME}",
+    NO_JUDGMENT: f"missing judgments could change the verdict. Raise judge.max_tokens, or use another judge {_RESUME}",
+    FAILED_REWARD: "the failed rewards could change the verdict. Return a low score instead of raising an error",
 }
+_GUESSING = "the new model may be guessing: its answers fit their own references no better than shuffled ones"
+_TESTED_VERDICTS = ("better", "worse", "within noise")
 _BY_POSITION = "the judge chose by position in most pairs. Use a stronger judge"
 _SHOWN_ROWS = 100
 """Maximum number of answers to a task on the page."""
@@ -48,14 +61,18 @@ class TaskResult:
     """One metric on one task, for one or two models.
 
     Attributes:
-        rows: Number of rows behind the scores. All models have scored them.
+        rows: Number of rows behind the scores.
+        groups: Number of independent observations among them. Rows that share a prompt or a document are one.
         skipped: Number of rows that a model has not scored.
         notes: Model -> problem -> number of rows, such as those that are too long.
         scores: Model -> value, the new model last.
-        chance: The accuracy of guessing.
+        chance: The accuracy of guessing, such as always giving the most common label.
         difference: New minus old; None for one model, except that a reward model is compared with chance.
-        verdict: `better`, `worse`, `within noise` or `cannot tell`; empty without a difference, for `rewards/NAME`,
-            and if `finished` has improved.
+        verdict: `better`, `worse`, `within noise`, `cannot tell`, or `may be guessing` in place of `better`; empty
+            without a difference, for `rewards/NAME`, and if `finished` has improved.
+        max_drop: How much worse the new model could be, by the 95% interval and however its unknown rows turn out.
+            Negative if it's better throughout, and None if the interval can't be trusted.
+        remarks: What else a reader should know about the task's rows.
         problem: Why the two scores can't be compared; empty if they can.
         is_not_worse: Whether `--fail-if worse` passes, although unknown rows prevent a verdict.
         tied: Number of unknown rows that it had to count as ties to pass, because both models were cut off.
@@ -67,12 +84,15 @@ class TaskResult:
     task: str
     metric: str
     rows: int
+    groups: int
     skipped: int
     notes: dict[str, dict[str, int]]
     scores: dict[str, Estimate]
     chance: float | None = None
     difference: Difference | None = None
     verdict: Verdict | Literal[""] = ""
+    max_drop: float | None = None
+    remarks: list[str] = field(default_factory=list)
     problem: str = ""
     is_not_worse: bool = False
     tied: int = 0
@@ -98,27 +118,48 @@ def summarize_results(
     """
     results = _summarize_tasks(models, metrics, trained_ids, "as graded")
     has_unknown = any(line.get("unknown") for each in models.values() for lines in each.values() for line in lines)
-    if len(models) == 1 or not has_unknown:
-        return results
-    best = _summarize_tasks(models, metrics, trained_ids, "best")
-    worst = _summarize_tasks(models, metrics, trained_ids, "worst")
-    with_ties = _summarize_tasks(models, metrics, trained_ids, "worst with ties")
-    return list(map(_weigh_endings, results, best, worst, with_ties))
+    if len(models) > 1 and has_unknown:
+        best = _summarize_tasks(models, metrics, trained_ids, "best")
+        worst = _summarize_tasks(models, metrics, trained_ids, "worst")
+        with_ties = _summarize_tasks(models, metrics, trained_ids, "worst with ties")
+        results = list(map(_weigh_endings, results, best, worst, with_ties))
+    *_, new = models.values()
+    return _flag_guessing(results, new, trained_ids)
+
+
+def _flag_guessing(
+    results: Sequence[TaskResult], new: Results, trained_ids: Mapping[str, Collection[int]]
+) -> list[TaskResult]:
+    """Withholds `better` from every metric of a dataset whose labels the new model only guesses.
+
+    A base model rarely answers with a bare label, so any fine-tune would beat it just by learning the format.
+    """
+    guessed = set()
+    for task, lines in new.items():
+        trained = trained_ids.get(task, ())
+        if may_be_guessing([line for line in lines if line["id"] not in trained]):
+            guessed.add(name_dataset(task))
+    return [
+        replace(result, verdict="may be guessing")
+        if result.verdict == "better" and name_dataset(result.task) in guessed
+        else result
+        for result in results
+    ]
 
 
 def _weigh_endings(result: TaskResult, best: TaskResult, worst: TaskResult, with_ties: TaskResult) -> TaskResult:
     """Returns a result whose verdict holds however its unknown rows turn out."""
+    result = replace(result, max_drop=worst.max_drop)
     has_no_doubt = result.verdict == worst.verdict and (result.verdict != "worse" or best.verdict == "worse")
     if has_no_doubt or result.problem or best.scores == worst.scores:
         return result
     notes = {note for counts in result.notes.values() for note in counts}
-    doubts = "; ".join(doubt for note, doubt in _DOUBTS.items() if note in notes)
-    problem = f"{doubts} (with resume=true, a server is only asked for what's missing)"
+    problem = "; ".join(doubt for note, doubt in _DOUBTS.items() if note in notes)
     result = replace(result, verdict="cannot tell", problem=problem)
     if worst.verdict == "within noise":
         return replace(result, is_not_worse=True)
     if with_ties.verdict in ("within noise", "better"):
-        return replace(result, is_not_worse=True, tied=with_ties.tied)
+        return replace(result, is_not_worse=True, tied=with_ties.tied, max_drop=with_ties.max_drop)
     return result
 
 
@@ -164,29 +205,16 @@ def _select_task(models: Mapping[str, Results], task: str) -> Mapping[str, Seque
     return selected
 
 
-def check_results(results: Sequence[TaskResult], unused: Unused) -> Check:
-    """Returns the outcome of `--fail-if worse`. Rows that weren't compared could hide a regression."""
-    failures = [f"{result.task}: {result.metric} is worse" for result in results if result.verdict == "worse"]
-    if failures:
-        return Check("fails", failures)
-    doubts = [f"{task}: not all rows were compared" for task in unused]
-    if len(results[0].scores) == 1:
-        doubts = ["there is no model to compare with"]
-    doubts = _explain_verdicts([result for result in results if not result.is_not_worse]) + doubts
-    if doubts:
-        return Check("cannot tell", doubts)
-    ties = {result.task: format_count(result.tied, "row") for result in results if result.tied}
-    return Check("passes", [f"{task}: {rows} tied, because both answers were cut off" for task, rows in ties.items()])
-
-
-def _explain_verdicts(results: Sequence[TaskResult]) -> list[str]:
-    """Returns the reasons for the verdicts `cannot tell`."""
+def explain_verdicts(results: Sequence[TaskResult]) -> list[str]:
+    """Returns the reasons for the verdicts `cannot tell` and `may be guessing`."""
     reasons = []
     for result in results:
         if result.problem:
             reasons.append(f"{result.task}: {result.problem}")
         elif result.verdict == "cannot tell":
-            reasons.append(f"{result.task}: too few rows for a verdict ({result.rows})")
+            reasons.append(f"{result.task}: too few independent rows for a verdict ({result.groups})")
+        elif result.verdict == "may be guessing":
+            reasons.append(f"{name_dataset(result.task)}: {_GUESSING}")
     return list(dict.fromkeys(reasons))
 
 
@@ -197,7 +225,7 @@ def _summarize_task(
     trained_ids: Collection[int],
     ending: _Ending,
 ) -> list[TaskResult]:
-    scored = [{line["id"]: line for line in lines if "error" not in line} for lines in models.values()]
+    scored = [{line["id"]: line for line in lines} for lines in fill_failed_rewards(list(models.values()))]
     common = [row for row in scored[0] if all(row in lines for lines in scored)]
     if not common:
         errors = (str(line["error"]) for lines in models.values() for line in lines if "error" in line)
@@ -216,6 +244,8 @@ def _summarize_task(
     names = _select_metrics(old, new, metrics)
     if not names:
         raise DataError(f"task {task}", "has no metric common to both results.", "Evaluate both models again.")
+    all_ids = {line["id"] for lines in models.values() for line in lines}
+    num_skipped = len(all_ids) - sum(all("error" not in lines[row] for lines in scored) for row in common)
     results = []
     for name in names:
         metric = METRICS[name]
@@ -229,17 +259,21 @@ def _summarize_task(
             task=task,
             metric=name,
             rows=len(ids),
+            groups=count_groups(new),
             tied=len(tied),
             trained=len(common) - len(ids),
-            skipped=len({line["id"] for lines in models.values() for line in lines}) - len(common),
+            skipped=num_skipped,
             notes={model: counts for model, lines in models.items() if (counts := _count_notes(lines))},
             scores={model: estimate_metric(metric, lines) for model, lines in zip(models, compared, strict=True)},
-            chance=compute_chance_accuracy(new) if metric.is_accuracy else None,
+            chance=compute_chance_accuracy(new) if metric.value in ("correct", "exact_match") else None,
+            remarks=_list_remarks(new),
         )
         if len(models) > 1 or _is_reward_model(new):
             problem = _find_problem(name, old, new) if unseen else "all rows were trained on. Evaluate on other data"
             difference = compare_paired(metric, old, new) if len(models) > 1 else compare_with_chance(new)
-            result = replace(result, difference=difference, problem=problem)
+            drop = -difference.low if metric.higher_is_better else difference.high
+            max_drop = None if problem or result.groups < MIN_ROWS else drop
+            result = replace(result, difference=difference, problem=problem, max_drop=max_drop)
         if len(models) > 1 and metric.is_accuracy:
             rows = list(zip(ids, old, new, strict=True))
             gained = [row for row, before, after in rows if after[metric.value] and not before[metric.value]]
@@ -257,11 +291,26 @@ def _summarize_sources(total: TaskResult, aligned: Sequence[Sequence[RowResult]]
         rows = [row for row in zip(*aligned, strict=True) if all(name in line.get("rewards", {}) for line in row)]
         if not rows:
             continue
-        rewards = [[RowResult(reward=line["rewards"][name]) for line in lines] for lines in zip(*rows, strict=True)]
+        rewards = [[line | {"reward": line["rewards"][name]} for line in lines] for lines in zip(*rows, strict=True)]
         scores = {model: estimate_metric(metric, lines) for model, lines in zip(total.scores, rewards, strict=True)}
         difference = compare_paired(metric, *rewards) if total.difference else None
         results.append(replace(total, metric=f"rewards/{name}", rows=len(rows), scores=scores, difference=difference))
     return results
+
+
+def _list_remarks(lines: Sequence[RowResult]) -> list[str]:
+    remarks = []
+    if most_common := find_most_common_label(lines):
+        label, share = most_common
+        remarks.append(f"always answering {label} would be right for {share:.1%} of the rows")
+    if (num_groups := count_groups(lines)) < len(lines):
+        remarks.append(f"the {len(lines):,} rows count as {num_groups:,}, because some share a prompt or a document")
+    if num_divided := sum("is_divided" in line for line in lines):
+        rows = format_count(num_divided, "row")
+        remarks.append(f"{rows} from a dominant file or prompt count separately, so results may not hold for others")
+    if "chose_model" in lines[0]:
+        remarks.append("these rows also chose the model, so a small gain may be luck. Confirm it on other data")
+    return remarks
 
 
 def _is_reward_model(lines: Sequence[RowResult]) -> bool:
@@ -313,7 +362,7 @@ def _select_metrics(old: Sequence[RowResult], new: Sequence[RowResult], names: S
     if chosen := [name for name in names if name in available]:
         return chosen
     if "exact_match" in available:
-        return [name for name in ANSWER_METRICS if name in available]
+        return [name for name in ANSWER_METRICS if name in available and (name != "chrf" or "label" not in new[0])]
     for name in ("accuracy", "reward", "win_rate"):
         if name in available:
             return [name]
@@ -333,28 +382,33 @@ def _have_same(old: Sequence[RowResult], new: Sequence[RowResult], *keys: str) -
 
 
 def _add_verdicts(results: Sequence[TaskResult]) -> list[TaskResult]:
-    """Adds the verdicts. With many tasks, some differences would be significant by chance, so the p-values of each
-    metric are corrected."""
-    judged = list(results)
-    for metric in METRICS:
-        differences = {
-            index: result.difference
-            for index, result in enumerate(results)
-            if result.metric == metric and result.difference
-        }
-        p_values = correct_p_values([difference.p_value for difference in differences.values()])
-        for (index, difference), p_value in zip(differences.items(), p_values, strict=True):
-            result = results[index]
-            is_better = (difference.value > 0) == METRICS[metric].higher_is_better
-            verdict = decide_verdict(p_value, is_better=is_better, num_rows=result.rows, num_tests=len(differences))
+    """Adds the verdicts. With many tasks and metrics, some differences would be significant by chance, so all p-values
+    are corrected together."""
+    p_values: dict[tuple[str, str], float] = {}
+    for result in sorted(results, key=lambda result: result.metric != "loss"):
+        if result.difference and result.metric in METRICS:
+            p_values.setdefault(name_test(result), result.difference.p_value)
+    corrected = dict(zip(p_values, correct_p_values(list(p_values.values())), strict=True))
+    judged = []
+    for result in results:
+        if result.difference and result.metric in METRICS:
+            p_value = corrected[name_test(result)]
+            is_better = (result.difference.value > 0) == METRICS[result.metric].higher_is_better
+            verdict = decide_verdict(p_value, is_better=is_better, num_groups=result.groups, num_tests=len(corrected))
+            difference = replace(result.difference, p_value=p_value)
             if result.problem == _BY_POSITION and verdict != "within noise":
                 result = replace(result, problem="")
             if result.problem:
                 verdict = "cannot tell"
-            is_only_stopping = metric == "finished" and verdict == "better"  # an empty answer finishes, too
-            corrected = replace(difference, p_value=p_value)
-            judged[index] = replace(result, verdict="" if is_only_stopping else verdict, difference=corrected)
+            is_only_stopping = result.metric == "finished" and verdict == "better"  # an empty answer finishes, too
+            result = replace(result, verdict="" if is_only_stopping else verdict, difference=difference)
+        judged.append(result)
     return judged
+
+
+def name_test(result: TaskResult) -> tuple[str, str]:
+    """Returns the task and metric that a result tests. Perplexity is only the loss on another scale."""
+    return result.task, "loss" if result.metric == "perplexity" else result.metric
 
 
 def build_results_table(results: Sequence[TaskResult]) -> list[list[str]]:
@@ -375,7 +429,7 @@ def build_results_table(results: Sequence[TaskResult]) -> list[list[str]]:
             last_cells = [
                 format_metric(result.metric, change.value, sign="+"),
                 _format_interval(result.metric, change, sign="+"),
-                result.verdict if result.verdict in ("", "cannot tell") else f"{result.verdict} ({p_value})",
+                f"{result.verdict} ({p_value})" if result.verdict in _TESTED_VERDICTS else result.verdict,
             ]
         else:
             (score,) = result.scores.values()
@@ -413,7 +467,8 @@ def format_notes(results: Sequence[TaskResult], unused: Unused) -> list[str]:
         lines += [f"{task}, {model}: {rows}" for model, groups in models.items() for rows in groups]
     for task, count in {result.task: result.trained for result in results if result.trained}.items():
         lines.append(f"{task}: left out {format_count(count, 'row')} that one of the models was trained on")
-    return lines + _explain_verdicts(results)
+    remarks = (f"{name_dataset(result.task)}: {remark}" for result in results for remark in result.remarks)
+    return [*lines, *dict.fromkeys(remarks), *explain_verdicts(results)]
 
 
 def collect_answers(models: Mapping[str, Results]) -> dict[str, list[dict[str, str]]]:

@@ -18,6 +18,9 @@ class RowResult(TypedDict, total=False):
 
     id: int
     row_digest: str
+    group: str  # the same for rows that aren't independent
+    is_divided: bool  # its file or opening prompt is too dominant to be one group
+    chose_model: bool  # it's in the validation set that picked this checkpoint or trial
     error: str
     error_kind: str
     notes: list[str]
@@ -28,6 +31,8 @@ class RowResult(TypedDict, total=False):
     expected: str | int
     answer: str | int | None
     text: str
+    label: str  # the reference, if the references are labels
+    predicted_label: str | None  # the label that the answer names
     judgments: list[str]  # with the new answer as A, and then as B
     # Scores
     correct: bool
@@ -42,7 +47,7 @@ class RowResult(TypedDict, total=False):
     margin: float
     nats: float
     log_likelihoods: Sequence[float]
-    unknown: list[str]  # the scores that finishing the answer, or getting its missing judgment, could change
+    unknown: list[str]  # the scores that finishing the answer, or getting its judgment or reward, could change
     # What a loss covers
     tokens: int
     bytes: int
@@ -54,6 +59,19 @@ class RowResult(TypedDict, total=False):
 
 Results = Mapping[str, Sequence[RowResult]]
 """Task -> the result of each row."""
+ANSWERED = "-answers"
+JUDGED = "-judged"
+"""These end the names of a dataset's generative tasks, which are stored next to its loss."""
+
+
+def is_counted(line: RowResult) -> bool:
+    """Returns whether a row counts toward its task's score. A failed reward does, as an unknown one."""
+    return "error" not in line or "unknown" in line
+
+
+def name_dataset(task: str) -> str:
+    """Returns the name that all of a dataset's tasks share."""
+    return task.removesuffix(ANSWERED).removesuffix(JUDGED)
 
 
 def name_folder(label: str, *content: object) -> str:

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from raylm.cluster.connection import connect_when_needed
-from raylm.config.evaluation import EvaluateConfig
+from raylm.config.evaluation import ComparisonConfig, EvaluateConfig
 from raylm.data.dataset import Use, open_dataset
 from raylm.errors import ConfigError
 from raylm.evaluation.cache import open_cache
@@ -28,6 +28,7 @@ from raylm.evaluation.duplicates import (
     store_near_duplicates,
     summarize_without_duplicates,
 )
+from raylm.evaluation.gate import Check, check_margins, check_results
 from raylm.evaluation.generative import check_patterns
 from raylm.evaluation.jobs import Job, add_digests, check_jobs, read_dataset_jobs, read_task_jobs
 from raylm.evaluation.judge import Judge
@@ -36,7 +37,6 @@ from raylm.evaluation.page import add_evaluation_to_run, write_evaluation_report
 from raylm.evaluation.report import (
     TaskResult,
     Unused,
-    check_results,
     collect_answers,
     find_unused,
     format_answers,
@@ -44,10 +44,10 @@ from raylm.evaluation.report import (
     summarize_results,
 )
 from raylm.evaluation.results import Results, label_folders, name_folder, read_results, write_results
-from raylm.evaluation.settings import add_exported_system, add_run_defaults, choose_output
-from raylm.evaluation.statistics import check_metrics
+from raylm.evaluation.settings import add_exported_system, add_run_defaults, choose_output, mark_choosing_rows
+from raylm.evaluation.statistics import METRICS, check_metrics
 from raylm.evaluation.tasks import load_tasks
-from raylm.evaluation.verdicts import Check, Verdict
+from raylm.evaluation.verdicts import Verdict
 from raylm.inference.backends.client import strip_url_secrets
 from raylm.inference.launch import count_local_cpus
 from raylm.runs.outputs import stage_output
@@ -90,14 +90,15 @@ class EvaluationResult(ReadableResult):
 
     @property
     def verdict(self) -> Verdict:
-        """The verdict across all results: `worse` if any is, else `cannot tell` if anything could be, else
-        `better` if any is, else `cannot tell` if any is, else `within noise`."""
+        """The verdict across all results: `worse` if any is, beyond its margin; else `cannot tell` if anything could
+        be; else the first that any has of `better`, `may be guessing`, `worse`, `cannot tell` and `within noise`."""
         if self.check.outcome != "passes":
             return "worse" if self.check.outcome == "fails" else "cannot tell"
-        verdicts = {result.verdict for result in self.results} - {""}
-        if "better" in verdicts and not any(result.tied for result in self.results):
-            return "better"
-        return "within noise" if verdicts == {"within noise"} else "cannot tell"
+        verdicts = {result.verdict for result in self.results}
+        if "better" in verdicts:
+            return "cannot tell" if any(result.tied for result in self.results) else "better"
+        order: tuple[Verdict, ...] = ("may be guessing", "worse", "cannot tell", "within noise")
+        return next((verdict for verdict in order if verdict in verdicts), "cannot tell")
 
     @property
     def rows_dataframe(self) -> "pd.DataFrame":
@@ -161,12 +162,14 @@ def run_evaluation(explicit: EvaluateConfig) -> EvaluationResult:
         results = [measurement.run() for measurement in measurements]
         if judge:
             judge.add_wins(results[0], results[1], cache)
+        results[-1] = mark_choosing_rows(config, plans[-1].model, results[-1])
         scored = zip(candidates, results, strict=True)
         folders = [_save_results(config, output, model, jobs, rows) for model, rows in scored]
 
     check_patterns(jobs, results, format_path(str(folders[-1])))
     tasks = [job.name for job in jobs]
-    comparison = compare_folders(folders, config.metrics, tasks, uses_near_duplicates=config.find_near_duplicates)
+    settings = ComparisonConfig(metrics=config.metrics, margin=config.margin)
+    comparison = compare_folders(folders, settings, tasks, uses_near_duplicates=config.find_near_duplicates)
     if new_model := plans[-1].model:
         shown = [*comparison.results, *comparison.near_duplicates.labeled_results]
         files = [source.path for source in config.data]
@@ -184,7 +187,7 @@ def check_evaluation(config: EvaluateConfig) -> None:
 
 def compare_folders(
     paths: Sequence[AnyPath],
-    metrics: Sequence[str] = (),
+    config: ComparisonConfig,
     tasks: Sequence[str] = (),
     *,
     uses_near_duplicates: bool = True,
@@ -199,15 +202,18 @@ def compare_folders(
         RaylmError: The results can't be read or compared, or they lack one of the metrics.
     """
     folders = label_folders(paths)
+    metrics = config.metrics
     models = {name: read_results(folder, tasks) for name, folder in folders.items()}
     near_duplicates = read_near_duplicates(folders, models) if uses_near_duplicates else {}
     results = summarize_results(models, metrics, collect_trained_ids(near_duplicates))
-    check_metrics(metrics, {result.metric for result in results})
+    reported = {result.metric for result in results} & METRICS.keys()
+    check_metrics(metrics, reported)
+    check_margins(config.margin, reported)
     duplicates = summarize_without_duplicates(near_duplicates, models, results, metrics)
     report = write_evaluation_report(paths[-1].parent, results, models, duplicates)
     locations = {name: to_location(folder) for name, folder in folders.items()}
     unused = find_unused(models)
-    check = check_results(results, unused)
+    check = check_results(results, unused, config.margin)
     return EvaluationResult(results, locations, to_location(report), collect_answers(models), unused, check, duplicates)
 
 

@@ -4,6 +4,7 @@ system prompt."""
 import json
 import logging
 import shlex
+from contextlib import suppress
 
 from raylm.cluster.ray_jobs import check_outlasts_job, warn_about_job_files
 from raylm.config.evaluation import EvaluateConfig
@@ -12,7 +13,8 @@ from raylm.config.train import TrainConfig
 from raylm.data.dataset import Use, open_dataset
 from raylm.data.schema import MESSAGE_LISTS
 from raylm.data.tokenization.source import TokenizerSource
-from raylm.errors import ConfigError, DataError, StorageError
+from raylm.errors import ConfigError, DataError, RaylmError, StorageError
+from raylm.evaluation.results import Results, name_dataset
 from raylm.inference.plan import EnginePlan
 from raylm.inference.reading import INHERITED_SETTINGS, read_like_run
 from raylm.models.files.export_record import find_record
@@ -21,6 +23,7 @@ from raylm.runs.outputs import check_uploads, parse_output
 from raylm.runs.run_dir import CONFIG_FILE
 from raylm.runs.storage import open_existing_run
 from raylm.runs.untrusted import check_locations
+from raylm.storage.absolute_paths import make_path_absolute
 from raylm.storage.filesystem import get_scheme, join_url, with_key
 from raylm.storage.remote_path import AnyPath
 from raylm.user_code.imports import is_object_name
@@ -80,6 +83,21 @@ def choose_output(config: EvaluateConfig, explicit: EvaluateConfig, model: Resol
     output = parse_output(config.output)
     check_uploads(output)
     return output
+
+
+def mark_choosing_rows(config: EvaluateConfig, model: ResolvedModel | None, results: Results) -> Results:
+    """Returns a model's results with `chose_model` on the validation rows, if they picked its checkpoint or trial."""
+    names = set()
+    if model and model.run and config.data:
+        with suppress(RaylmError), open_existing_run(model.run, [CONFIG_FILE]) as run_dir:  # it's only a note
+            run = run_dir.read_config()
+            if run.exports_best:  # as a sweep's trials do
+                paths = {make_path_absolute(source.path) for source in run.data.eval}
+                names = {source.metric_name for source in config.data if make_path_absolute(source.path) in paths}
+    return {
+        task: [line | {"chose_model": True} for line in lines] if name_dataset(task) in names else lines
+        for task, lines in results.items()
+    }
 
 
 def add_exported_system(config: EvaluateConfig, tokenizer_folder: str | None) -> EvaluateConfig:

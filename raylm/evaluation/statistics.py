@@ -2,9 +2,13 @@
 
 Both models answer the same questions, so the difference is measured for each question. Comparing two separate scores
 would ignore that most questions are easy or difficult for both models, and would miss small improvements.
+
+Every row counts toward a score, but rows with the same `group`, such as one prompt's references, rise and fall
+together. So intervals and tests treat each group as one observation.
 """
 
 import math
+from collections import Counter
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from typing import Literal
@@ -12,6 +16,7 @@ from typing import Literal
 import numpy as np
 
 from raylm.errors import ConfigError, join_names
+from raylm.evaluation.labels import find_most_common_label
 from raylm.evaluation.results import RowResult
 
 Z = 1.959964
@@ -19,7 +24,7 @@ Z = 1.959964
 SIGNIFICANCE = 0.05
 """A difference with a p-value below this counts as better or worse. Anything else is within noise."""
 MIN_ROWS = 10
-"""Minimum number of rows for a verdict."""
+"""Minimum number of independent rows for a verdict."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -96,59 +101,69 @@ def check_metrics(requested: Sequence[str], available: Collection[str]) -> None:
 
 
 def estimate_metric(metric: Metric, lines: Sequence[RowResult]) -> Estimate:
-    """Returns a metric of one model."""
-    value, influence = _compute_ratio(metric, lines)
-    count = len(lines)
-    if metric.is_accuracy:  # Wilson's interval, which is also right near 0 and 1
+    """Returns a metric of one model. A proportion gets Wilson's interval, which is also right near 0 and 1."""
+    value, left_out = _compute_ratio(metric, lines)
+    if _is_proportion(metric, lines):
+        count = _count_effective_groups(lines)
         center = value + Z**2 / (2 * count)
         scale = 1 + Z**2 / count
         margin = Z * math.sqrt(value * (1 - value) / count + Z**2 / (4 * count**2))
         return Estimate(value, max(0.0, (center - margin) / scale), min(1.0, (center + margin) / scale))
-    margin = _compute_t_margin(influence)
+    margin = _compute_t_margin(_compute_standard_error(left_out), _count_effective_groups(lines))
     return Estimate(value, max(metric.low, value - margin), min(metric.high, value + margin))
 
 
 def compare_paired(metric: Metric, old: Sequence[RowResult], new: Sequence[RowResult]) -> Difference:
     """Compares two models on the same rows, given in the same order.
 
-    Accuracy: exact McNemar test, and the interval of Agresti and Min (doi:10.1002/sim.1781). Other metrics: a paired
-    t-test and its interval; that test is unreliable below MIN_ROWS, where the p-value is 1.
+    Proportions: an exact sign-flip test, and the interval of Agresti and Min (doi:10.1002/sim.1781). Other metrics: a
+    paired t-test and its interval, with the jackknife's standard error (arXiv:2205.03285). That test is
+    unreliable below MIN_ROWS groups, where the p-value is 1.
     """
-    before, old_influence = _compute_ratio(metric, old)
-    after, new_influence = _compute_ratio(metric, new)
+    before, old_left_out = _compute_ratio(metric, old)
+    after, new_left_out = _compute_ratio(metric, new)
     change = after - before
-    if metric.is_accuracy:
-        pairs = list(zip(old, new, strict=True))
-        gained = sum(old_line[metric.value] < new_line[metric.value] for old_line, new_line in pairs)
-        lost = sum(old_line[metric.value] > new_line[metric.value] for old_line, new_line in pairs)
-        # Agresti and Min add half a row to each of the four cells of the table.
-        count = len(pairs) + 2
-        center = (gained - lost) / count
-        margin = Z * math.sqrt(max(0.0, (gained + lost + 1) / count - center**2) / count)
-        return Difference(
-            change, max(-1.0, center - margin), min(1.0, center + margin), compute_mcnemar_p_value(gained, lost)
-        )
-    influence = new_influence - old_influence
-    p_value = 1.0 if len(new) < MIN_ROWS else _run_t_test(change, influence)
-    margin = _compute_t_margin(influence)
+    if _is_proportion(metric, [*old, *new]):
+        pairs = zip(old, new, strict=True)
+        gains = _sum_groups(new, [new_line[metric.value] - old_line[metric.value] for old_line, new_line in pairs])
+        low, high = _estimate_gain(gains, _measure_groups(new))
+        return Difference(change, low, high, compute_sign_flip_p_value(gains))
+    error = _compute_standard_error(new_left_out - old_left_out)
+    count = _count_effective_groups(new)
+    p_value = 1.0 if count_groups(new) < MIN_ROWS else _run_t_test(change, error, count)
+    margin = _compute_t_margin(error, count)
     span = metric.high - metric.low
     return Difference(change, max(-span, change - margin), min(span, change + margin), p_value)
 
 
 def compare_with_chance(lines: Sequence[RowResult]) -> Difference:
-    """Compares the accuracy on two-choice questions with 50%, using an exact binomial test."""
+    """Compares the accuracy on two-choice questions with 50%, using an exact sign-flip test."""
     score = estimate_metric(METRICS["accuracy"], lines)
-    num_correct = sum(line["correct"] for line in lines)
-    p_value = compute_mcnemar_p_value(num_correct, len(lines) - num_correct)
+    p_value = compute_sign_flip_p_value(_sum_groups(lines, [1 if line["correct"] else -1 for line in lines]))
     return Difference(score.value - 0.5, score.low - 0.5, score.high - 0.5, p_value)
 
 
-def compute_mcnemar_p_value(gained: int, lost: int) -> float:
-    """Returns the two-sided p-value of the exact McNemar test: a binomial test of the rows that only one model answers
-    correctly."""
-    from scipy import stats
+def count_groups(lines: Sequence[RowResult]) -> int:
+    """Returns the number of independent observations."""
+    return len(_measure_groups(lines))
 
-    return float(stats.binomtest(gained, gained + lost).pvalue) if gained + lost else 1.0
+
+def compute_sign_flip_p_value(gains: np.ndarray) -> float:
+    """Returns how often flipping each gain's sign at random gives a total that's at least as far from zero.
+
+    Args:
+        gains: (groups,) whole numbers: how many more of a group's rows the new model gets right. If each group is one
+            row, this is the exact McNemar test.
+    """
+    from scipy import signal, stats
+
+    probabilities = np.ones(1)  # of each sum of the positive gains
+    for size, count in Counter(abs(int(gain)) for gain in gains if gain).items():
+        added = np.zeros(size * count + 1)
+        added[::size] = stats.binom.pmf(range(count + 1), count, 0.5)
+        probabilities = signal.convolve(probabilities, added)
+    smaller_sum = int(min(gains[gains > 0].sum(), -gains[gains < 0].sum()))
+    return float(np.clip(2 * probabilities[: smaller_sum + 1].sum(), 0, 1))
 
 
 def correct_p_values(p_values: Sequence[float]) -> list[float]:
@@ -162,8 +177,10 @@ def correct_p_values(p_values: Sequence[float]) -> list[float]:
 
 
 def compute_chance_accuracy(lines: Sequence[RowResult]) -> float | None:
-    """Returns the accuracy of guessing: at random or, if all questions have the same choices, by always picking the
-    most common answer. None for rows without choices."""
+    """Returns the accuracy of guessing: at random or, if all questions have the same choices or labels, by always
+    picking the most common answer. None for other rows."""
+    if most_common := find_most_common_label(lines):
+        return most_common[1]
     sizes = [len(line.get("choices", ())) for line in lines]
     if min(sizes, default=0) < 2:
         return None
@@ -174,32 +191,59 @@ def compute_chance_accuracy(lines: Sequence[RowResult]) -> float | None:
     return max(random_accuracy, float(counts.max() / len(lines)))
 
 
-def _compute_t_margin(influence: np.ndarray) -> float:
+def _is_proportion(metric: Metric, lines: Sequence[RowResult]) -> bool:
+    return metric.is_accuracy or (metric.value == "reward" and all(line["reward"] in (0, 1) for line in lines))
+
+
+def _estimate_gain(gains: np.ndarray, sizes: np.ndarray) -> tuple[float, float]:
+    """Agresti and Min add half an observation to each of the four outcomes. Here, that's half an average group."""
+    added = sizes.mean()
+    count = sizes.sum() + 2 * added
+    center = float(gains.sum() / count)
+    squares = ((gains - center * sizes) ** 2).sum() + added**2 * (1 + 2 * center**2)
+    margin = Z * math.sqrt(squares) / float(count)
+    return max(-1.0, center - margin), min(1.0, center + margin)
+
+
+def _compute_t_margin(error: float, count: float) -> float:
     """Returns half the width of a 95% t interval."""
     from scipy import stats
 
-    error = _compute_standard_error(influence)
-    return error * float(stats.t.isf(SIGNIFICANCE / 2, len(influence) - 1)) if error else 0.0
+    return error * float(stats.t.isf(SIGNIFICANCE / 2, max(1, count - 1))) if error else 0.0
 
 
-def _run_t_test(change: float, influence: np.ndarray) -> float:
+def _run_t_test(change: float, error: float, count: float) -> float:
     """Returns the two-sided p-value of a paired difference."""
     from scipy import stats
 
-    error = _compute_standard_error(influence)
-    return 2 * float(stats.t.sf(abs(change) / error, len(influence) - 1)) if error else float(change == 0)
+    return 2 * float(stats.t.sf(abs(change) / error, max(1, count - 1))) if error else float(change == 0)
 
 
 def _compute_ratio(metric: Metric, lines: Sequence[RowResult]) -> tuple[float, np.ndarray]:
-    """Returns the metric, and how much each row contributes to its error (delta method)."""
-    values = np.array([line[metric.value] for line in lines], np.float64)
-    sizes = np.array([line[metric.size] if metric.size else 1 for line in lines], np.float64)
-    ratio = values.sum() / sizes.sum()
-    influence = (values - ratio * sizes) / sizes.mean()
-    if metric.exp:
-        return math.exp(ratio), influence * math.exp(ratio)
-    return float(ratio), influence
+    """Returns the metric, and (groups,) what it would be without each group."""
+    values = _sum_groups(lines, [line[metric.value] for line in lines])
+    sizes = _sum_groups(lines, [line[metric.size] if metric.size else 1 for line in lines])
+    ratio = float(values.sum() / sizes.sum())
+    left_out = (values.sum() - values) / np.maximum(1, sizes.sum() - sizes)
+    return (math.exp(ratio), np.exp(left_out)) if metric.exp else (ratio, left_out)
 
 
-def _compute_standard_error(influence: np.ndarray) -> float:
-    return float(influence.std(ddof=1) / math.sqrt(len(influence))) if len(influence) > 1 else 0.0
+def _compute_standard_error(left_out: np.ndarray) -> float:
+    return math.sqrt((len(left_out) - 1) * left_out.var())
+
+
+def _count_effective_groups(lines: Sequence[RowResult]) -> float:
+    """Returns Kish's effective sample size, which is below the number of groups if a few of them have most rows."""
+    sizes = _measure_groups(lines)
+    return float(sizes.sum() ** 2 / (sizes**2).sum())
+
+
+def _measure_groups(lines: Sequence[RowResult]) -> np.ndarray:
+    return _sum_groups(lines, [1] * len(lines))
+
+
+def _sum_groups(lines: Sequence[RowResult], values: Sequence[float]) -> np.ndarray:
+    """Returns (groups,) float64, given a value for each line."""
+    numbers: dict[str | int, int] = {}
+    groups = [numbers.setdefault(line.get("group", position), len(numbers)) for position, line in enumerate(lines)]
+    return np.bincount(groups, np.array(values, np.float64))

@@ -18,9 +18,10 @@ from raylm.config.load import load_config
 from raylm.data.detection.resolve import SourceFile
 from raylm.data.files.readers import READERS, RawRow, format_position, read_rows
 from raylm.data.formats.images import PLACEHOLDER, describe_image, inspect_image, locate_image
+from raylm.data.formats.reasoning import split_reasoning
 from raylm.data.problems import RowProblem, as_row_problem
 from raylm.data.prompts import PromptParser, PromptUse, format_answer, serialize_reward_arguments
-from raylm.data.schema import IMAGE_MARK, Message, load_json, starts_with_markup
+from raylm.data.schema import IMAGE_MARK, Message, load_json, starts_with_markup, strip_markup_ends
 from raylm.errors import ConfigError, DataError, first_line, join_names, suggest_name
 from raylm.inference.backends.protocol import add_system_prompt
 from raylm.storage.filesystem import format_path, get_scheme, get_suffix
@@ -80,6 +81,17 @@ class Question:
         if isinstance(prompt, str):
             return prompt
         return "\n\n".join(f"{message['role']}: {format_content(message)}" for message in prompt)
+
+    @property
+    def reference(self) -> str:
+        """A generative question's correct answer, without its thinking."""
+        return strip_markup_ends(split_reasoning(self.choices[0]).answer).strip()
+
+    @property
+    def group(self) -> str:
+        """A hash of everything that the model sees, which is the same for each of a prompt's references."""
+        prompts = sorted(map(compute_key, self.prompts))  # one for each choice, whose order may be shuffled
+        return compute_key(prompts, sorted(self.completions), self.options, self.image_digests)
 
     @property
     def digest(self) -> str:
@@ -217,6 +229,11 @@ def read_source_rows(files: Sequence[SourceFile], limit: int | None) -> list[Sou
             raise DataError(format_path(files[row.file].path), row.raw.problem)
     if not rows:
         raise DataError(join_names([format_path(file.path) for file in files]), "has no rows.")
+    return spread_rows(rows, limit)
+
+
+def spread_rows(rows: Sequence[SourceRow], limit: int | None) -> list[SourceRow]:
+    """Returns at most `limit` rows, evenly spaced."""
     count = min(limit or len(rows), len(rows))
     return [rows[index * len(rows) // count] for index in range(count)]
 
@@ -286,13 +303,14 @@ def build_dataset_questions(
             "tools": list(dataset_prompt.tools),
             "chat_template_kwargs": dict(dataset_prompt.chat_template_kwargs),
         }
+        reward_arguments = serialize_reward_arguments(loaded, parser.load_mapped(row.raw.text), messages, options)
         question = Question(
             id=row.number,
             prompts=(prompt,),
             completions=(),
             choices=(dataset_prompt.expected,),
             expected=0,
-            row=serialize_reward_arguments(loaded, messages, options).replace(IMAGE_MARK, PLACEHOLDER),
+            row=reward_arguments.replace(IMAGE_MARK, PLACEHOLDER),
             options=options,
             has_end=has_end,
             file=file.path if image_digests else "",

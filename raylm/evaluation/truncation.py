@@ -1,21 +1,23 @@
 """Finds the rows whose grade is unknown, and settles them in either model's favor.
 
 Every answer is graded as it stands. But one that ran out of tokens may have ended differently, and a missing judgment
-could go either way, so a verdict has to hold however those rows turn out.
+or a failed reward could go either way, so a verdict has to hold however those rows turn out.
 """
 
 import json
 import re
 from collections.abc import Sequence
 
-from raylm.evaluation.results import RowResult
-from raylm.evaluation.statistics import Metric
+from raylm.evaluation.results import RowResult, is_counted
+from raylm.evaluation.statistics import METRICS, Metric
 from raylm.inference.backends.protocol import Completion
 
 TRUNCATED = "truncated"
 """The note on every answer that was cut off."""
 NO_JUDGMENT = "without a judgment"
 """The note on a new answer whose pair got no verdict from the judge."""
+FAILED_REWARD = "with a failed reward"
+"""The `error_kind` of an answer whose reward raised an error or isn't finite."""
 _MAX_TIED_PERCENT = 5
 _MIN_REPEATED_CHARS = 32
 _ITEM_NUMBER = re.compile(r"(?m)^([#* ]*(?:[^\W\d]+ ?)?)\d+(?=[:.)](?!\d)|\Z)")
@@ -38,6 +40,13 @@ def may_become(start: str, expected: str) -> bool:
         except (ValueError, RecursionError):
             return True
     return re.sub(r"[\s,]", "", expected.lower()).startswith(re.sub(r"[\s,]", "", start.lower()))
+
+
+def fill_failed_rewards(models: Sequence[Sequence[RowResult]]) -> list[list[RowResult]]:
+    """Returns each model's counted rows. A failed reward stands as the lowest, since bad answers usually cause it."""
+    low, _ = _find_range(METRICS["reward"], [line for lines in models for line in lines if "reward" in line])
+    counted = [filter(is_counted, lines) for lines in models]
+    return [[{**line, "reward": low} if "error" in line else line for line in lines] for lines in counted]
 
 
 def list_unknown(metric: Metric, old: Sequence[RowResult], new: Sequence[RowResult]) -> list[int]:
@@ -79,6 +88,6 @@ def _find_range(metric: Metric, lines: Sequence[RowResult]) -> tuple[float, floa
     """Rewards have no fixed scale, so this goes by the ones that were given. If they're all equal, any could differ."""
     if metric.value != "reward":
         return 0, 1 if metric.is_accuracy else metric.high
-    low = min(line["reward"] for line in lines)
-    high = max(line["reward"] for line in lines)
+    low = min((line["reward"] for line in lines), default=0)
+    high = max((line["reward"] for line in lines), default=0)
     return (low, high) if low < high else (low - 1, high + 1)

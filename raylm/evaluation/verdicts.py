@@ -1,7 +1,4 @@
-"""Decides comparison verdicts and the outcome of `--fail-if worse`, and tracks unused rows.
-
-A check passes only if the comparison could have detected a regression. Otherwise, the outcome is `cannot tell`.
-"""
+"""Decides a comparison's verdict, and tracks the rows without a score."""
 
 from collections import defaultdict
 from collections.abc import Iterable, Mapping
@@ -9,21 +6,10 @@ from dataclasses import dataclass
 from typing import Any, Literal
 
 from raylm.errors import join_names
-from raylm.evaluation.statistics import MIN_ROWS, SIGNIFICANCE, compute_mcnemar_p_value
+from raylm.evaluation.statistics import MIN_ROWS, SIGNIFICANCE
 from raylm.utils.formatting import format_count
 
-Verdict = Literal["better", "worse", "within noise", "cannot tell"]
-
-
-@dataclass(frozen=True, slots=True)
-class Check:
-    """Whether the new model is no worse than the old one, with the reasons if it didn't pass, or notes if it did."""
-
-    outcome: Literal["passes", "fails", "cannot tell"]
-    reasons: list[str]
-
-    def __str__(self) -> str:
-        return f"{self.outcome}: {'; '.join(self.reasons)}" if self.reasons else self.outcome
+Verdict = Literal["better", "worse", "within noise", "cannot tell", "may be guessing"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,16 +28,19 @@ class UnusedRows:
 
     def __str__(self) -> str:
         ids = join_names([str(row) for row in self.ids])
-        return f"{format_count(len(self.ids), 'row')} not used, {self.kind} (id {ids}): {self.problem}"
+        return f"{format_count(len(self.ids), 'row')} not scored, {self.kind} (id {ids}): {self.problem}"
 
 
-def decide_verdict(p_value: float, *, is_better: bool, num_rows: int, num_tests: int = 1) -> Verdict:
-    """Returns the verdict on a difference. `p_value` must already be corrected for `num_tests` comparisons."""
-    if num_rows < MIN_ROWS:
+def decide_verdict(p_value: float, *, is_better: bool, num_groups: int, num_tests: int = 1) -> Verdict:
+    """Returns the verdict on a difference. `p_value` must already be corrected for `num_tests` comparisons.
+
+    It's only `within noise` if the comparison could have detected a regression.
+    """
+    if num_groups < MIN_ROWS:
         return "cannot tell"
     if p_value < SIGNIFICANCE:
         return "better" if is_better else "worse"
-    smallest_p_value = compute_mcnemar_p_value(0, num_rows) * num_tests  # if all rows had become worse
+    smallest_p_value = 2 * 0.5**num_groups * num_tests  # if all groups had become worse
     return "within noise" if smallest_p_value < SIGNIFICANCE else "cannot tell"
 
 

@@ -1,4 +1,4 @@
-"""The latest comparison of a run with its base model. `raylm evaluate` saves it in the run, for its page and report."""
+"""How a run compares with its base model. `raylm evaluate` saves this in the run, for its page and report."""
 
 from contextlib import suppress
 from dataclasses import dataclass
@@ -10,6 +10,8 @@ from raylm.config.load import read_yaml
 from raylm.config.objective import OBJECTIVES, PAIRS, SUPERVISED
 from raylm.errors import ConfigError
 from raylm.runs.run_dir import CONFIG_FILE, EVAL_SUMMARY_FILE, HELD_OUT_FILE, RunDir
+
+_URGENCY = {"worse": 2, "may be guessing": 1}
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,6 +33,11 @@ class ShownVerdict:
     scores: str
     verdict: str
 
+    @property
+    def weight(self) -> int:
+        """How many rows stand behind the verdict."""
+        return 0 if self.verdict == "cannot tell" else self.num_rows
+
 
 class RunEvaluation(BaseModel):
     """An evaluation of the model that a run exported at `step`."""
@@ -40,6 +47,20 @@ class RunEvaluation(BaseModel):
     answers: list[ShownAnswers]
     report: str
     """The full report's folder, relative to the run so that both can move together. Empty if either is in a bucket."""
+
+    def add_to(self, earlier: "RunEvaluation | None") -> "RunEvaluation":
+        """Returns what's known about this step, with any `worse` first, so that a short headline can't hide it.
+
+        Each task and metric keeps the verdict with the most rows, unless that's `cannot tell`. The latest wins a tie.
+        """
+        if earlier is None or earlier.step != self.step:
+            earlier = self
+        kept: dict[tuple[str, str], ShownVerdict] = {}
+        for shown in (*self.verdicts, *earlier.verdicts):
+            key = (shown.task, shown.metric)
+            kept[key] = max(kept.get(key, shown), shown, key=lambda each: each.weight)
+        verdicts = sorted(kept.values(), key=lambda shown: _URGENCY.get(shown.verdict, 0), reverse=True)
+        return self.model_copy(update={"verdicts": verdicts, "answers": self.answers or earlier.answers})
 
 
 class _StoredObjective(BaseModel):

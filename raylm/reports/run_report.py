@@ -55,14 +55,11 @@ _MAX_WARNINGS = 50
 def update_run_report(location: str, evaluation: RunEvaluation | None = None) -> str:
     """Rewrites the report of the run in a folder or at a URI, and returns where it is.
 
-    An `evaluation` replaces the run's previous one. If it has no answers, the same step's earlier answers are kept.
+    An `evaluation` is added to the same step's earlier ones, and replaces another step's.
     """
     with open_existing_run(location) as run:
         if evaluation:
-            stored = read_run_evaluation(run)
-            if not evaluation.answers and stored and stored.step == evaluation.step:
-                evaluation = evaluation.model_copy(update={"answers": stored.answers})
-            write_atomically(run.evaluation, evaluation.model_dump_json())
+            write_atomically(run.evaluation, evaluation.add_to(read_run_evaluation(run)).model_dump_json())
         report = write_run_report(run.path, uri=run.uri)
         if run.uri:
             for file in [run.evaluation, report] if evaluation else [report]:

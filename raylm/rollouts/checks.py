@@ -6,7 +6,7 @@ import logging
 from collections.abc import Mapping
 
 from raylm.config.rollout import RolloutConfig
-from raylm.data.prompts import PromptUse
+from raylm.data.prompts import PromptUse, get_reward_columns
 from raylm.errors import ConfigError, join_names
 from raylm.models.files.folder import locate_model
 from raylm.rollouts.agents.protocol import AgentInfo
@@ -62,7 +62,7 @@ def check_reward_arguments(config: RolloutConfig, row: str, unavailable: Mapping
         row: The first prompt as JSON (data/tokenization/prompt_reader.py).
         unavailable: Arguments that training provides but this caller can't -> the reason.
     """
-    columns = json.loads(row)["columns"]
+    columns = get_reward_columns(json.loads(row))
     reasons = {**_NOT_PASSED, **(unavailable or {})}
     passed = [
         name

@@ -27,6 +27,7 @@ from typing import IO, TYPE_CHECKING, Any
 
 from raylm.config.rollout import RewardConfig, RolloutConfig
 from raylm.data.formats.reasoning import ReasoningMarkers
+from raylm.data.prompts import get_reward_columns
 from raylm.errors import RaylmError, first_line
 from raylm.rollouts.agents.protocol import AgentOutcome
 from raylm.rollouts.groups import RolloutGroup, TrainerState, remove_reasoning, to_turns
@@ -87,7 +88,7 @@ class FunctionScorer:
         prompt = row["prompt"]
         count = len(group.completions)
         completions = to_turns(group.completions) if isinstance(prompt, list) else list(group.completions)
-        arguments: dict[str, Any] = {key: [value] * count for key, value in row["columns"].items()}
+        arguments: dict[str, Any] = {key: [value] * count for key, value in get_reward_columns(row).items()}
         arguments |= {"prompts": [prompt] * count, "completions": completions}
         if group.token_ids is not None:
             arguments["completion_ids"] = list(group.token_ids)

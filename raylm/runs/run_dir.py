@@ -113,7 +113,7 @@ class RunDir:
     rollouts = _Path("rollouts")
     """Folder with the rollouts of online training, one file per step (rollouts/records.py)."""
     evaluation = _Path("raylm-evaluation.json")
-    """File with the verdicts and a few answers from the latest `raylm evaluate` (reports/run_evaluation.py)."""
+    """File with the verdicts and a few answers from `raylm evaluate` (reports/run_evaluation.py)."""
     ray = _Path("ray")
     """Folder with the files of Ray Train."""
     failure = _Path(FAILURE_FILE)

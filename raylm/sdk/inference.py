@@ -259,13 +259,16 @@ def evaluate(
         return run_evaluation(saved)
 
 
-def compare(old: str | Path, new: str | Path, metrics: str | Sequence[str] = ()) -> EvaluationResult:
+def compare(
+    old: str | Path, new: str | Path, metrics: str | Sequence[str] = (), *, margin: Mapping[str, float] | None = None
+) -> EvaluationResult:
     """Compares two models' saved evaluation results without loading either model.
 
     Args:
         old: The old model's results folder, written by `evaluate`.
         new: The new model's results folder. The report is written next to it.
         metrics: Metrics to compare. The default depends on the task.
+        margin: Metric -> the largest acceptable drop, for the result's `check`.
 
     Returns:
         Same as `evaluate`.
@@ -276,11 +279,13 @@ def compare(old: str | Path, new: str | Path, metrics: str | Sequence[str] = ())
     Example:
         print(raylm.compare("runs/evals/base-5d41402a", "runs/evals/mine-7d793037"))
     """
+    from raylm.config.evaluation import ComparisonConfig
+    from raylm.config.load import load_config
     from raylm.evaluation.run import compare_folders
     from raylm.runs.outputs import parse_output
 
-    names = [metrics] if isinstance(metrics, str) else metrics
-    return compare_folders([parse_output(old), parse_output(new)], names)
+    config = load_config(ComparisonConfig, {"metrics": metrics, "margin": margin or {}})
+    return compare_folders([parse_output(old), parse_output(new)], config)
 
 
 def _refuse_overrides_as_prompts(prompts: object) -> None:

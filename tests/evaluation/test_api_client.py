@@ -50,7 +50,7 @@ def test_a_question_that_a_server_refuses_is_counted(
 ) -> None:
     script.reply = lambda text: reply if f"q{row:02}" in text else answer()
     assert main(arguments(sums(script, tmp_path))) == 3
-    assert f"sums, m: 1 row not used, {kind} (id {row})" in capsys.readouterr().out
+    assert f"sums, m: 1 row not scored, {kind} (id {row})" in capsys.readouterr().out
 
 
 def test_no_result_is_stored_if_all_questions_are_too_long(script: Script, tmp_path: Path) -> None:

@@ -2,8 +2,10 @@
 
 import itertools
 import json
+import random
 import re
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
@@ -187,3 +189,130 @@ def test_a_pattern_that_no_answer_of_either_model_matches_is_a_faulty_task(url: 
     with pytest.raises(raylm.DataError) as caught:
         raylm.evaluate(f"{url}#loops", prepare("pattern", tmp_path, url), against=f"{url}#empty")
     assert caught.value.where == "task counting"
+
+
+Model = Callable[[int], str]
+"""Returns the answer to the question with this number."""
+INTENTS = ["card_arrival", "card_linking", "exchange_rate", "pin_blocked"]
+SCORES = """
+import json
+
+def ends_right(completions, intent):
+    return [float(text.endswith(right)) for text, right in zip(completions, intent)]
+
+def parses(completions, intent):
+    return [float(json.loads(text) == json.loads(right)) for text, right in zip(completions, intent)]
+"""
+
+
+def get_intent(number: int) -> str:
+    return INTENTS[number % 4]
+
+
+def guess(number: int) -> str:
+    return random.Random(number).choice(INTENTS)
+
+
+def chatter(number: int) -> str:
+    return "I can help with that."
+
+
+def is_fraud(number: int) -> str:
+    return "no" if number % 10 else "yes"
+
+
+def detect_fraud(number: int) -> str:
+    """Has 85% recall on both classes, so it scores below always answering no."""
+    is_wrong = number // 10 in (0, 7, 14)
+    return {"yes": "no", "no": "yes"}[is_fraud(number)] if is_wrong else is_fraud(number)
+
+
+def write_order(number: int) -> str:
+    return json.dumps({"order": number})
+
+
+@dataclass
+class Case:
+    """Two scripted models on a file that has `reference(number)` for each of the `questions`."""
+
+    reference: Model
+    old: Model
+    new: Model
+    verdict: str
+    outcome: str = "passes"
+    questions: Sequence[int] = range(40)
+    settings: dict[str, Any] = field(default_factory=lambda: {"metrics": "exact_match"})
+
+
+GUESSING = "may be guessing"
+BY_SENTENCE = {"rewards": "score.py:ends_right"}
+BY_JSON = {"rewards": "score.py:parses"}
+CASES = {
+    "one label for all": Case(get_intent, chatter, lambda number: INTENTS[0], GUESSING),
+    "random labels": Case(get_intent, chatter, guess, GUESSING),
+    "one label for all, by chrF": Case(
+        get_intent, chatter, lambda _: INTENTS[0], GUESSING, settings={"metrics": "chrf"}
+    ),
+    "right labels": Case(get_intent, chatter, get_intent, "better"),
+    "a guesser is still worse": Case(get_intent, get_intent, guess, "worse", "fails"),
+    "a final full stop": Case(get_intent, lambda number: f"{get_intent(number).title()}.", guess, "worse", "fails"),
+    "the majority of skewed classes": Case(is_fraud, chatter, lambda number: "no", GUESSING, questions=range(200)),
+    "a useful classifier below it": Case(is_fraud, chatter, detect_fraud, "better", questions=range(200)),
+    "one reference for all": Case(lambda number: "Rayla", chatter, lambda number: "Rayla", "better"),
+    "a few rows of many classes": Case(
+        lambda number: f"intent_{number // 4}",
+        chatter,
+        lambda number: "intent_0",
+        GUESSING,
+        questions=range(160),
+        settings={"metrics": "chrf", "max_rows": 40},
+    ),
+    "a rewarded guess": Case(get_intent, chatter, lambda _: f"It is {INTENTS[0]}", GUESSING, settings=BY_SENTENCE),
+    "a rewarded label": Case(get_intent, chatter, lambda n: f"It is {get_intent(n)}", "better", settings=BY_SENTENCE),
+    "luck on three repeated prompts": Case(
+        str, str, lambda number: str(number * (number > 3)), "within noise", questions=[*range(1, 13)] * 8
+    ),
+    "nine repeated prompts": Case(str, chatter, str, "cannot tell", "cannot tell", questions=[*range(9)] * 8),
+    "one row without a reference": Case(lambda number: str(number or ""), chatter, str, "better"),
+    "a reward that raises on the worst answers": Case(
+        write_order,
+        lambda number: write_order(number if number % 10 < 7 else -1),
+        lambda number: write_order(number)[: None if number % 10 < 4 else -1],
+        "cannot tell",
+        "cannot tell",
+        settings=BY_JSON,
+    ),
+    "a reward that raises once": Case(
+        write_order, lambda _: write_order(-1), lambda n: write_order(n) if n else "{", "better", settings=BY_JSON
+    ),
+}
+
+
+@pytest.mark.parametrize(
+    "name",
+    [pytest.param(name, marks=[pytest.mark.integration] * ("rewards" in CASES[name].settings)) for name in CASES],
+)
+def test_cases_that_could_mislead(
+    name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
+) -> None:
+    case = CASES[name]
+    if "rewards" in case.settings:
+        request.getfixturevalue("ray_cluster")
+    monkeypatch.chdir(tmp_path)
+    Path("score.py").write_text(SCORES)
+    rows = [{"message": f"{number} please", "intent": case.reference(number)} for number in case.questions]
+    data = {
+        "path": str(write_rows(tmp_path / "test.jsonl", rows)),
+        "columns": {"prompt": "message", "response": "intent"},
+    }
+
+    def reply_as_scripted(text: str) -> Reply:
+        body = json.loads(text)
+        return answer(getattr(case, body["model"])(int(body["messages"][-1]["content"].split()[0])))
+
+    with serve_script() as script:
+        script.models = listing("old", "new")
+        script.reply = reply_as_scripted
+        result = raylm.evaluate(f"{script.url}#new", against=f"{script.url}#old", data=[data], **case.settings)
+    assert (result.verdict, result.check.outcome) == (case.verdict, case.outcome), str(result)
+    assert result.results[0].verdict == case.verdict

@@ -6,6 +6,7 @@ from typing import Any
 from unittest.mock import Mock
 
 import pytest
+import torch
 from PIL import Image
 from pydantic import TypeAdapter
 
@@ -17,9 +18,10 @@ from raylm.evaluation.cache import CacheEntry, compute_model_key
 from raylm.evaluation.candidates import limit_answers
 from raylm.evaluation.generative import build_requests
 from raylm.evaluation.jobs import add_digests, read_dataset_jobs
+from raylm.inference.backends.sampler import BatchSampler
 from raylm.inference.progress import show_rows
 from tests.data.support import chat, write_rows
-from tests.support.tiny_model import build_tiny_model
+from tests.support.tiny_model import build_tiny_model, build_tokenizer
 
 ROWS = [chat("who?", "me"), chat("why?", "so")]
 
@@ -141,6 +143,29 @@ def test_cached_completions_get_new_rewards(
         result = raylm.evaluate(tiny_model_dir, output=tmp_path / "evals", **settings)
         assert [score.value for score in result.results[0].scores.values()] == [reward]
     assert starts.call_count == 1
+
+
+@pytest.mark.usefixtures("ray_cluster")
+@pytest.mark.parametrize(("text", "num_starts"), [("Yes", 1), ("Yes\nQ: and", 2)])
+def test_a_reward_reuses_a_completion_that_ended_by_itself(
+    tiny_model_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, text: str, num_starts: int
+) -> None:
+    """Only an answer that's compared with its reference stops at `Q:`."""
+    starts = Mock(wraps=measure.open_engine)
+    monkeypatch.setattr(measure, "open_engine", starts)
+    tokenizer = build_tokenizer()
+    script = [*tokenizer.encode(text), tokenizer.eos_token_id]
+    steps: list[int] = []
+
+    def follow_script(sampler: BatchSampler, input_ids: torch.Tensor, scores: torch.Tensor) -> torch.Tensor:
+        steps.append(starts.call_count)
+        return scores.index_fill(1, torch.tensor(script[steps.count(starts.call_count) - 1]), 1e9)
+
+    monkeypatch.setattr(BatchSampler, "__call__", follow_script)
+    settings = {"data": write_rows(tmp_path / "rows.jsonl", ROWS[:1]), "output": tmp_path / "evals"}
+    raylm.evaluate(tiny_model_dir, metrics="exact_match", **settings)
+    result = raylm.evaluate(tiny_model_dir, rewards=lambda completions: [1], **settings)
+    assert (list(result.rows_dataframe["text"]), starts.call_count) == ([text], num_starts)
 
 
 def test_rows_with_samples_are_timed_separately(

@@ -120,11 +120,12 @@ def test_a_row_is_too_long_even_if_its_first_turn_fits(other: Path, tmp_path: Pa
     assert (unused.kind, unused.ids) == ("too_long", [1])
 
 
-@pytest.mark.parametrize(("row", "outcome"), [(chat("who?", "z", "why?", "x"), "cannot tell"), (CHATS[0], "passes")])
-def test_losses_on_different_turns_get_no_verdict(tiny_model_dir: Path, tmp_path: Path, row: Any, outcome: str) -> None:
-    results = [
-        evaluate(tmp_path / on, tiny_model_dir, [row] * 10, loss_on=on) for on in ("assistant", "last_assistant")
-    ]
+@pytest.mark.parametrize(("turns", "outcome"), [(("why?", "x"), "cannot tell"), ((), "passes")])
+def test_losses_on_different_turns_get_no_verdict(
+    tiny_model_dir: Path, tmp_path: Path, turns: Any, outcome: str
+) -> None:
+    rows = [chat(f"who is {number}?", "z", *turns) for number in range(10)]
+    results = [evaluate(tmp_path / on, tiny_model_dir, rows, loss_on=on) for on in ("assistant", "last_assistant")]
     assert raylm.compare(*(result.folders["tiny-llama"] for result in results)).check.outcome == outcome
 
 

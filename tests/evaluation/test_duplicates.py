@@ -74,7 +74,7 @@ def test_near_duplicates_are_reported_but_do_not_change_the_check(
     [
         (0, 32, "fails", "worse"),
         (22, 10, "passes", "left out 22 rows that one of the models was trained on"),
-        (24, 8, "cannot tell", "too few rows for a verdict (8)"),
+        (24, 8, "cannot tell", "too few independent rows for a verdict (8)"),
         (32, 32, "cannot tell", "all rows were trained on"),
     ],
 )

@@ -162,7 +162,7 @@ def test_wins_against_different_opponents_are_not_compared(contest: Contest) -> 
     ("old", "new", "code", "text"),
     [
         (["no"] * 10, ["no"] * 10, 0, "passes"),
-        (["no"] * 9, ["yes"] * 9, 4, "too few rows"),
+        (["no"] * 9, ["yes"] * 9, 4, "too few"),
         (["yes"] * 10, ["no"] * 10, 3, "fails"),
         (["no"] * 11, ["yes"] * 10 + ["?"], 0, "better (p"),
         (["no"] * 11, ["no"] * 5 + ["?"] * 6, 4, "new: 6 without a judgment"),

@@ -18,6 +18,7 @@ from raylm.evaluation.statistics import Estimate
 from raylm.evaluation.verdicts import Verdict
 from raylm.models.files.export_record import RECORD_FILE, ExportRecord
 from raylm.models.resolved import Ancestor, ResolvedModel
+from raylm.reports.run_evaluation import read_run_evaluation
 from raylm.reports.run_report import write_run_report
 from raylm.runs.events import read_start_time
 from raylm.runs.run_dir import RunDir
@@ -79,9 +80,9 @@ def is_added(model: ResolvedModel, **settings: object) -> bool:
     return RunDir(Path(str(model.run))).evaluation.exists()
 
 
-def make_result(task: str, metric: str, before: float, after: float, verdict: Verdict) -> TaskResult:
+def make_result(task: str, metric: str, before: float, after: float, verdict: Verdict, rows: int = 30) -> TaskResult:
     scores = {"base": Estimate(before, 0, 1), "run": Estimate(after, 0, 1)}
-    return TaskResult(task, metric, rows=30, skipped=0, notes={}, scores=scores, verdict=verdict)
+    return TaskResult(task, metric, rows=rows, groups=rows, skipped=0, notes={}, scores=scores, verdict=verdict)
 
 
 @pytest.mark.parametrize(("output", "links"), [("runs/evals/a b", ["#/evaluation?name=evals%2Fa+b"]), ("private", [])])
@@ -106,6 +107,25 @@ def test_the_page_and_the_report_lead_with_the_verdicts(tmp_path: Path, output: 
         ) in words
         assert "Step 1 compared with the base model. 2 more not shown." in words
     assert [link["href"] for link in page.find("a")] == links
+
+
+def test_a_run_keeps_each_tasks_strongest_verdict(tmp_path: Path) -> None:
+    run = write_run(tmp_path / "run", [1])
+
+    def add(task: str, verdict: Verdict, rows: int, step: int = 1) -> list[tuple[str, str]]:
+        results = [make_result(task, "loss", 2, 1, verdict, rows)]
+        model = replace(describe_export(run), step=step)
+        add_evaluation_to_run(EvaluateConfig(model="run"), model, results, {}, tmp_path / "report.html")
+        return [(shown.task, shown.verdict) for shown in read_run_evaluation(RunDir(run)).verdicts]
+
+    add("general", "worse", 50)
+    both = [("general", "worse"), ("held-out", "better")]
+    assert add("held-out", "better", 30) == both
+    assert add("held-out", "cannot tell", 5) == both
+    assert add("general", "within noise", 20) == both
+    assert add("general", "cannot tell", 500) == both
+    assert add("general", "within noise", 50) == [("general", "within noise"), ("held-out", "better")]
+    assert add("held-out", "cannot tell", 5, step=2) == [("held-out", "cannot tell")]
 
 
 def test_a_bucket_runs_report_marks_an_outdated_verdict(tmp_path: Path, bucket: Any) -> None:

@@ -34,7 +34,7 @@ def test_results_with_other_rows_say_so(tmp_path: Path) -> None:
     assert (
         format_results(summarize_results(models), find_unused(models))
         .splitlines()[-1]
-        .startswith("a, new: 10 rows not used, missing (id 20, 21,")
+        .startswith("a, new: 10 rows not scored, missing (id 20, 21,")
     )
     (tmp_path / "a.jsonl").write_text('{"id": 0, "correct": true}\n{"id": 1, "cor')
     with pytest.raises(DataError, match="its last line is incomplete"):
@@ -51,7 +51,7 @@ def test_rows_that_one_model_could_not_score_are_left_out_and_counted() -> None:
     assert (result.rows, result.skipped) == (29, 1)
     assert format_results([result], find_unused(models)).splitlines()[2:] == [
         "a, new: 1 truncated",
-        "a, old: 1 row not used, too_long (id 0): has 9 tokens",
+        "a, old: 1 row not scored, too_long (id 0): has 9 tokens",
     ]
     with pytest.raises(DataError, match="task a: no row could be scored: has 9 tokens"):
         summarize_results({"old": {"a": old[:1]}})

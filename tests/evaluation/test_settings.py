@@ -1,5 +1,6 @@
-"""What an evaluation takes from an online run."""
+"""What an evaluation takes from a run."""
 
+import json
 import shlex
 import shutil
 from dataclasses import replace
@@ -7,9 +8,11 @@ from pathlib import Path
 
 import pytest
 
+import raylm
 from raylm.config.evaluation import EvaluateConfig
 from raylm.config.load import dump_yaml, load_config
 from raylm.config.train import TrainConfig
+from raylm.data.prompts import get_reward_columns
 from raylm.errors import ConfigError
 from raylm.evaluation.generative import build_requests
 from raylm.evaluation.jobs import read_dataset_jobs
@@ -22,6 +25,7 @@ from raylm.runs.run_dir import MARKER
 from raylm.training.data.datasets import prepare_data
 from raylm.training.resolve import resolve
 from tests.data.support import user, write_rows
+from tests.evaluation.support import CHATS, write_run
 
 
 @pytest.fixture
@@ -30,7 +34,7 @@ def run(tiny_model_dir: Path, tmp_path: Path) -> TrainConfig:
     shutil.copytree(tiny_model_dir, tmp_path / "export")
     (tmp_path / MARKER).touch()
     code = tmp_path / "my rewards.py"
-    code.write_text("def one(completions, **columns):\n    return [1] * len(completions)\ntwo = one")
+    code.write_text("def one(completions, q=None, **columns):\n    return [1] * len(completions)\ntwo = one")
     chats = [{"prompt": [user(f"say {n}")], "question": "other", "answer": str(n)} for n in range(8)]
     train = [
         str(write_rows(tmp_path / "chats.jsonl", chats)),
@@ -76,4 +80,21 @@ def test_held_out_prompts_match_training(run: TrainConfig, tmp_path: Path, syste
     codec = TextCodec(config)
     prompts = [codec.encode(request, 128) for request in build_requests(config, config, job).values()]
     assert [prompt.ids for prompt in prompts] == trained["input_ids"].to_pylist()
-    assert [question.row for question in job.rows] == trained["row"].to_pylist()
+    evaluated = [json.loads(question.row) for question in job.rows]
+    for found, expected in zip(evaluated, map(json.loads, trained["row"].to_pylist()), strict=True):
+        assert get_reward_columns(found) == get_reward_columns(expected)
+        assert [found.get(key) == expected.get(key) for key in ("prompt", "template_input")] == [True, True]
+    assert "q" in get_reward_columns(evaluated[-1]), "the reward names it, although it's mapped to the prompt"
+
+
+@pytest.mark.parametrize(("which", "is_marked"), [("best", True), ("last", False)])
+def test_rows_that_chose_the_model_get_a_note(
+    tiny_model_dir: Path, tmp_path: Path, which: str, is_marked: bool
+) -> None:
+    run = write_run(tmp_path / "run", tiny_model_dir, CHATS)
+    settings = json.loads((run / "config.yaml").read_text())
+    (run / "config.yaml").write_text(json.dumps(settings | {"export": {"which": which}}))
+    data = [run / "held-out.jsonl", write_rows(tmp_path / "test.jsonl", CHATS)]
+    options = {"sample_completions": 0, "find_near_duplicates": False, "output": tmp_path / "evals"}
+    result = raylm.evaluate(run, data=data, metrics="loss", against=tiny_model_dir, **options)
+    assert [any("chose" in remark for remark in each.remarks) for each in result.results] == [is_marked, False]

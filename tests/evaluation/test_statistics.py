@@ -1,5 +1,8 @@
 """Intervals and tests of paired comparisons: simulations, and values that SciPy 1.17 returns for the same data."""
 
+import itertools
+from dataclasses import astuple
+
 import numpy as np
 import pytest
 from scipy import stats
@@ -8,7 +11,7 @@ from raylm.evaluation.statistics import (
     METRICS,
     compare_paired,
     compute_chance_accuracy,
-    compute_mcnemar_p_value,
+    compute_sign_flip_p_value,
     correct_p_values,
     estimate_metric,
 )
@@ -48,7 +51,35 @@ def test_intervals_contain_the_true_difference_in_95_percent_of_comparisons() ->
     [(0, 0, 1.0), (3, 0, 0.25), (20, 0, 1.9073486e-06), (9, 14, 0.40487289), (300, 250, 0.036578746)],
 )
 def test_the_exact_test_is_the_binomial_test_of_the_changed_answers(gained: int, lost: int, expected: float) -> None:
-    assert compute_mcnemar_p_value(gained, lost) == pytest.approx(expected)
+    assert compute_sign_flip_p_value(np.repeat([1, -1, 0], [gained, lost, 5])) == pytest.approx(expected)
+
+
+@pytest.mark.parametrize("gains", [[3, 1, 1, -2, 5, 0, 2, 4, -1], [8, -1, -1, -1], [2, -2], [-3, -3, -1, -7, -2, -1]])
+def test_whole_groups_flip_their_signs(gains: list[int]) -> None:
+    totals = [np.dot(signs, gains) for signs in itertools.product([1, -1], repeat=len(gains))]
+    assert compute_sign_flip_p_value(np.array(gains)) == pytest.approx(np.mean(np.abs(totals) >= abs(sum(gains))))
+
+
+@pytest.mark.parametrize("name", ["accuracy", "loss", "chrf"])
+def test_copies_of_a_row_are_no_further_evidence(name: str) -> None:
+    rng = np.random.default_rng(3)
+    old, new = (
+        [
+            {"group": str(row), "correct": value < limit, "nats": value, "tokens": 1 + row % 3, "chrf": 100 * value}
+            for row, value in enumerate(rng.random(20).tolist())
+        ]
+        for limit in (0.3, 0.7)
+    )
+    metric = METRICS[name]
+    assert astuple(compare_paired(metric, old * 5, new * 5)) == pytest.approx(astuple(compare_paired(metric, old, new)))
+    assert astuple(estimate_metric(metric, new * 5)) == pytest.approx(astuple(estimate_metric(metric, new)))
+
+
+def test_rewards_of_0_or_1_are_a_proportion() -> None:
+    old, new = ([{"reward": float(row < right), "correct": row < right} for row in range(40)] for right in (33, 40))
+    assert estimate_metric(METRICS["reward"], new) == estimate_metric(ACCURACY, new)
+    assert estimate_metric(METRICS["reward"], new).low == pytest.approx(0.912378, abs=1e-6)
+    assert compare_paired(METRICS["reward"], old, new) == compare_paired(ACCURACY, old, new)
 
 
 def test_intervals_of_losses_are_those_of_a_paired_test() -> None:

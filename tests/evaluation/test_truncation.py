@@ -9,9 +9,10 @@ import pytest
 
 import raylm
 from raylm.config.evaluation import EvaluateConfig, TaskConfig
+from raylm.evaluation.gate import check_results
 from raylm.evaluation.generative import _grade_reward, grade_answer
 from raylm.evaluation.jobs import read_dataset_jobs
-from raylm.evaluation.report import check_results, summarize_results
+from raylm.evaluation.report import summarize_results
 from raylm.evaluation.results import write_results
 from raylm.evaluation.tasks import Question
 from raylm.evaluation.truncation import is_unfinished
@@ -146,7 +147,7 @@ def test_rows_where_both_models_are_cut_off_can_tie(
     (result,) = summarize_results(models)
     check = check_results([result], {})
     assert (result.verdict, check.outcome, result.tied) == (verdict, outcome, tied)
-    assert bool(check.reasons) == (verdict == "cannot tell")
+    assert ("tied" in str(check)) == bool(tied)
 
 
 def test_ties_never_make_a_model_better(tmp_path: Path) -> None:

@@ -137,7 +137,7 @@ def test_closing_a_stream_stops_the_model(model: Path) -> None:
     assert next(parts) == "Q"
     parts.close()
     assert len(passes) == 1
-    assert "raylm-chat" not in [thread.name for thread in threading.enumerate()]
+    assert "raylm-generate" not in [thread.name for thread in threading.enumerate()]
 
 
 def test_a_model_without_a_template_gets_the_one_from_training(model: Path) -> None:

@@ -19,6 +19,7 @@ from raylm.data.formats.images import as_content_parts, locate_image
 from raylm.data.formats.parse import ParsedRow
 from raylm.data.formats.preference_pairs import classify_row, select_pair
 from raylm.data.formats.renaming import find_own_names, fold_name, rename_columns
+from raylm.data.prompts import PromptUse
 from raylm.data.schema import load_json
 from raylm.errors import DataError
 from raylm.storage.locks import work_folder
@@ -80,12 +81,14 @@ def format_standalone_rows(rows: pa.Table, files: Sequence[SourceFile], role_map
     return "".join(lines)
 
 
-def format_prompt_rows(rows: pa.Table, files: Sequence[SourceFile]) -> str:
-    """Returns RAW_SCHEMA rows as JSON Lines with `columns` applied. They keep their other columns for the rewards."""
+def format_prompt_rows(rows: pa.Table, files: Sequence[SourceFile], use: PromptUse) -> str:
+    """Returns RAW_SCHEMA rows as JSON Lines with `columns` applied. They keep the names that rewards may use."""
     lines = []
     for raw in rows.to_pylist():
         file = files[raw["file"]]
-        row = rename_columns(load_json(raw["text"]), file.columns)
+        original = load_json(raw["text"])
+        named = {name: original[name] for name in sorted(use.reward_columns or ()) if name in original}
+        row = named | rename_columns(original, file.columns)
         own_names = find_own_names(row, file.aliases)  # these few rows might not give the same guess
         if "prompt" in own_names:
             row["prompt"] = row[own_names["prompt"]]

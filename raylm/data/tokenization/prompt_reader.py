@@ -78,7 +78,7 @@ class PromptReader:
             row = parser.load(raw["text"])
             prompt = parser.build_prompt(row, raw["format"])
             is_chat = prompt.text is None
-            ids, reward_arguments = self._encode_prompt(row, prompt)
+            ids, reward_arguments = self._encode_prompt(row, parser.load_mapped(raw["text"]), prompt)
             system = {"role": "system", "content": parser.system}
             hashes = hash_conversation([turn for turn in _list_messages(prompt) if turn != system], [raw["text"]])
             columns["omitted"] = [describe_column(name) for name in prompt.ignored_columns if not self._use.uses(name)]
@@ -103,7 +103,9 @@ class PromptReader:
             "row": reward_arguments,
         }
 
-    def _encode_prompt(self, row: Mapping[str, Any], prompt: DatasetPrompt) -> tuple[list[int], str]:
+    def _encode_prompt(
+        self, row: Mapping[str, Any], mapped: Mapping[str, Any], prompt: DatasetPrompt
+    ) -> tuple[list[int], str]:
         """Returns the token IDs of a row's prompt, and the arguments of reward functions as JSON text."""
         messages = _list_messages(prompt)
         options = {"tools": list(prompt.tools), "chat_template_kwargs": prompt.chat_template_kwargs}
@@ -120,7 +122,7 @@ class PromptReader:
             limit = "data.max_seq_len - rollout.max_tokens"
             problem = f"has {len(ids)} tokens, more than {limit} = {self._max_tokens}."
             raise UnusedRow(DropReason.TOO_LONG, problem, len(ids))
-        return ids, serialize_reward_arguments(row, messages, options)
+        return ids, serialize_reward_arguments(row, mapped, messages, options)
 
 
 def _list_messages(prompt: DatasetPrompt) -> list[Message]:

@@ -51,6 +51,14 @@ class _PendingRequest:
     image_inputs: dict[str, Tensor] = field(default_factory=dict)
 
 
+@dataclass(frozen=True, slots=True)
+class _Step:
+    """One forward pass: each row's new token, and all tokens of the rows that it has ended, by their position."""
+
+    last_tokens: list[int]
+    ended: dict[int, list[int]] = field(default_factory=dict)
+
+
 class TransformersBackend:
     """An `Engine` in this process."""
 
@@ -90,8 +98,8 @@ class TransformersBackend:
         if isinstance(row, Refusal):
             remedy = "Shorten it, or start a new one." if row.kind == "too_long" else ""
             raise DataError("the conversation", row.problem, remedy)
-        with closing(_stream_tokens(partial(self._run, [row]))) as tokens:
-            yield from self._codec.stream(request, row.prompt.ids, tokens)
+        with closing(_iterate_steps(partial(self._run, [row]), waits_for_reader=True)) as steps:
+            yield from self._codec.stream(request, row.prompt.ids, (step.last_tokens[0] for step in steps))
 
     def close(self) -> None:
         """Frees the weights, even if a traceback or an unfinished stream still refers to the model."""
@@ -142,15 +150,15 @@ class TransformersBackend:
             batch = [waiting.popleft()]
             while waiting and self._can_batch([*batch, waiting[0]]):
                 batch.append(waiting.popleft())
+            unfinished = dict(enumerate(batch))
             try:
-                with self._lock:
-                    outputs = self._run(batch)
+                with closing(_iterate_steps(partial(self._run_alone, batch), waits_for_reader=False)) as steps:
+                    for position, token_ids in (ended for step in steps for ended in step.ended.items()):
+                        row = unfinished.pop(position)
+                        yield row.index, self._codec.decode(row.request, row.prompt.ids, token_ids)
             except torch.OutOfMemoryError:
                 self._max_batch_tokens = len(batch) * _count_columns(batch) // 2
-                waiting.extendleft(reversed(batch))
-                continue
-            for row, token_ids in zip(batch, outputs, strict=True):
-                yield row.index, self._codec.decode(row.request, row.prompt.ids, token_ids)
+                waiting.extendleft(reversed(unfinished.values()))
 
     def _can_batch(self, batch: Sequence[_PendingRequest]) -> bool:
         if self._hf_config.model_type in _UNBATCHED_TYPES:
@@ -160,21 +168,26 @@ class TransformersBackend:
             return False
         return len(batch) <= _MAX_BATCH_ROWS and len(batch) * num_columns <= self._max_batch_tokens
 
-    def _run(
-        self, batch: Sequence[_PendingRequest], on_token: Callable[[int], None] = lambda token: None
-    ) -> list[list[int]]:
-        """Returns each row's generated tokens. Passes on an OOM error if a smaller batch could avoid it."""
+    def _run_alone(self, batch: Sequence[_PendingRequest], on_step: Callable[[_Step], None]) -> None:
+        with self._lock:
+            self._run(batch, on_step)
+
+    def _run(self, batch: Sequence[_PendingRequest], on_step: Callable[[_Step], None]) -> None:
+        """Generates until every row has ended. Passes on an OOM error if a smaller batch could avoid it."""
         outputs: list[list[int]] = [[] for _ in batch]
         has_ended = [False] * len(batch)
 
         def record_tokens(input_ids: Tensor, scores: Tensor | None) -> Tensor:
-            for position, (row, token) in enumerate(zip(batch, input_ids[:, -1].tolist(), strict=True)):
+            step = _Step(input_ids[:, -1].tolist())
+            for position, (row, token) in enumerate(zip(batch, step.last_tokens, strict=True)):
                 if not has_ended[position]:
                     ids = outputs[position]
                     ids.append(token)
                     is_full = len(ids) == row.prompt.max_tokens
                     has_ended[position] = is_full or self._codec.has_ended(row.request, row.prompt.ids, ids)
-                    on_token(token)
+                    if has_ended[position]:
+                        step.ended[position] = ids
+            on_step(step)
             self._check_open()
             return torch.tensor(has_ended, device=input_ids.device)
 
@@ -198,7 +211,6 @@ class TransformersBackend:
                 raise
             problem = f"ran out of GPU memory at {len(batch[0].prompt.ids) + len(outputs[0])} tokens."
             raise ModelError(self._config.model, problem, "Shorten the prompt, or lower max_tokens.") from None
-        return outputs
 
     def _check_logits(self, input_ids: Tensor, scores: Tensor) -> Tensor:
         if not scores.amax(-1).isfinite().all():  # -inf alone only rules out a token
@@ -224,15 +236,22 @@ def _pad_prompts(prompts: Sequence[list[int]]) -> dict[str, Tensor]:
     }
 
 
-def _stream_tokens(generate: Callable[[Callable[[int], None]], object]) -> Generator[int, None, None]:
-    """Yields the tokens of a `generate` call, which needs a thread because it only has callbacks. Unlike with
-    Transformers' TextIteratorStreamer, the model waits for the reader, so an abandoned stream costs no compute."""
-    results: SimpleQueue[int | BaseException | None] = SimpleQueue()
-    should_stop: SimpleQueue[bool] = SimpleQueue()
+def _iterate_steps(
+    generate: Callable[[Callable[[_Step], None]], None], *, waits_for_reader: bool
+) -> Generator[_Step, None, None]:
+    """Yields the steps of a `generate` call, which needs a thread because it only has callbacks.
 
-    def hand_over(token: int) -> None:
-        results.put(token)
-        if should_stop.get():
+    Args:
+        waits_for_reader: Pauses the model after each step, so that an abandoned stream costs no compute.
+    """
+    results: SimpleQueue[_Step | BaseException | None] = SimpleQueue()
+    may_continue = threading.Semaphore(0)
+    is_closed = threading.Event()
+
+    def hand_over(step: _Step) -> None:
+        results.put(step)
+        may_continue.acquire(blocking=waits_for_reader)
+        if is_closed.is_set():
             raise GeneratorExit
 
     def run() -> None:
@@ -243,7 +262,7 @@ def _stream_tokens(generate: Callable[[Callable[[int], None]], object]) -> Gener
         except BaseException as error:
             results.put(error)
 
-    thread = threading.Thread(target=run, name="raylm-chat", daemon=True)
+    thread = threading.Thread(target=run, name="raylm-generate", daemon=True)
     thread.start()
     is_finalizing = sys.is_finalizing  # at exit, this module's globals are cleared before an abandoned stream closes
     try:
@@ -251,8 +270,10 @@ def _stream_tokens(generate: Callable[[Callable[[int], None]], object]) -> Gener
             if isinstance(result, BaseException):
                 raise result
             yield result
-            should_stop.put(False)
+            may_continue.release()
     finally:
+        result = None  # an OOM error's traceback refers to this frame, and that cycle would keep its tensors alive
         if not is_finalizing():  # by then, the thread can't run anymore
-            should_stop.put(True)
+            is_closed.set()
+            may_continue.release()
             thread.join()

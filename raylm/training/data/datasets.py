@@ -297,8 +297,8 @@ def _write_held_out(
     order = np.argsort(held_out.get_hashes(table)[first_sequences], kind="stable")
     source = data.dataset.piece_source
     rows = source.read_rows(data.dataset.pieces, keys[order[:_MAX_STORED_ROWS]])
-    if config.objective.is_online:
-        write_atomically(file, format_prompt_rows(rows, source.files))
+    if prompts := data.dataset.base.prompts:
+        write_atomically(file, format_prompt_rows(rows, source.files, prompts.use))
     else:
         write_atomically(file, format_standalone_rows(rows, source.files, source.config.role_map))
 

@@ -211,5 +211,5 @@ def test_the_mapping_is_in_the_header_the_cache_key_and_held_out_rows(
     assert keys[0] != keys[1]
     held_out = json.loads(format_standalone_rows(next(read_files([0], files, config)), files, {}))
     assert held_out["answer"].startswith("The wool blanket")
-    online = json.loads(format_prompt_rows(next(read_files([0], files, config)), files))
+    online = json.loads(format_prompt_rows(next(read_files([0], files, config)), files, NO_REWARDS))
     assert (online["prompt"], online["agent_reply"]) == (held_out["question"], held_out["answer"])

@@ -20,6 +20,7 @@ from raylm.data.files.readers import read_rows
 from raylm.data.inspection.convert import convert_dataset, format_prompt_rows
 from raylm.data.inspection.estimate import estimate_dataset
 from raylm.data.inspection.preview import preview_rows
+from raylm.data.prompts import NO_REWARDS
 from raylm.data.tokenization.raw_tables import build_raw_table
 from raylm.data.tokenization.source import TokenizerSource
 from raylm.errors import DataError
@@ -86,7 +87,9 @@ def test_lines_are_examples_on_request_and_prompts_always(source: TokenizerSourc
     (job,) = read_dataset_jobs(EvaluateConfig(model=source.folder, data=str(file), rewards="builtins:len"))
     assert [row.prompts[0] for row in job.rows] == [[{"role": "user", "content": text}] for text in ("one", "two")]
     held_out = tmp_path / "held_out.jsonl"
-    held_out.write_text(format_prompt_rows(build_raw_table(0, [row.raw for row in job.source_rows]), job.files))
+    held_out.write_text(
+        format_prompt_rows(build_raw_table(0, [row.raw for row in job.source_rows]), job.files, NO_REWARDS)
+    )
     (saved,) = read_dataset_jobs(EvaluateConfig(model=source.folder, data=str(held_out), rewards="builtins:len"))
     assert [row.prompts for row in saved.rows] == [row.prompts for row in job.rows]
 

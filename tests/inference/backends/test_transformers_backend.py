@@ -1,5 +1,7 @@
 """Batching and sampling, compared with a loop that runs one prompt at a time without a cache."""
 
+import threading
+import weakref
 from pathlib import Path
 from typing import Any
 
@@ -92,6 +94,35 @@ def test_a_batch_that_runs_out_of_memory_is_split(engine: TransformersBackend) -
     max_rows = 0
     with pytest.raises(ModelError):
         generate(engine, make_requests(seed=1))
+
+
+def test_a_row_arrives_before_its_batch_ends(engine: TransformersBackend) -> None:
+    has_arrived = threading.Event()
+    waits = []
+
+    def wait_after_shortest_row(module: Any, inputs: Any) -> None:
+        waits.append(len(waits) < min(PROMPTS.values()) or has_arrived.wait(20))
+
+    engine._network.lm_head.register_forward_pre_hook(wait_after_shortest_row)
+    order = []
+    for index, _ in engine.generate(make_requests(temperature=0)):
+        has_arrived.set()
+        order.append(index)
+    assert (order, waits) == ([1, 2, 0], [True] * 9)
+
+
+def test_a_late_oom_error_repeats_only_unfinished_rows_and_frees_its_tensors(engine: TransformersBackend) -> None:
+    tensors = []
+
+    def fail_fifth_pass(module: Any, inputs: Any) -> None:
+        assert not any(tensor() is not None for tensor in tensors[4:5])
+        tensors.append(weakref.ref(inputs[0]))
+        if len(tensors) == 5:
+            raise torch.OutOfMemoryError
+
+    expected = generate(engine, make_requests(temperature=0))
+    engine._network.lm_head.register_forward_pre_hook(fail_fifth_pass)
+    assert generate(engine, make_requests(temperature=0)) == expected
 
 
 def test_a_model_that_ignores_the_mask_gets_no_padding(tmp_path: Path) -> None:

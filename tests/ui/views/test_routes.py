@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 from starlette.testclient import TestClient
 
+import raylm
 from raylm.config.ui import UiConfig
 from raylm.data.duplicates.search import DuplicateExample, NearDuplicates
-from raylm.evaluation.run import compare_folders
 from raylm.models.files.export_record import RECORD_FILE, ExportRecord
 from raylm.runs.checkpoints.layout import META_FILE, CheckpointMeta, format_checkpoint_name
 from raylm.runs.events import (
@@ -242,7 +242,7 @@ def test_an_evaluation_shows_verdicts_and_completions(client: TestClient, folder
         line = {"question": NASTY, "nats": nats, "tokens": 1, "bytes": 4, "expected": "yes", "answer": f"{name} says"}
         path.mkdir(parents=True)
         (path / "tickets.jsonl").write_text("".join(json.dumps({"id": row, **line}) + "\n" for row in range(30)))
-    result = compare_folders(list(folders.values()))
+    result = raylm.compare(*folders.values())
     report = Path(result.report).parent.relative_to(folder).as_posix()
     assert "tickets loss 1 better" in show(client, "runs").rows()[report][0]
     page = show(client, "evaluation", name=report)
@@ -253,7 +253,7 @@ def test_an_evaluation_shows_verdicts_and_completions(client: TestClient, folder
     assert page.text.strip() in Page(Path(result.report).read_text()).text
     example = DuplicateExample("a.csv: line 2", NASTY, "a.csv: line 9", "my order")
     store_duplicates(folders["tuned"], "tickets", NearDuplicates(30, [0, 1], [example]))
-    result = compare_folders(list(folders.values()))
+    result = raylm.compare(*folders.values())
     report = Path(result.report).parent.relative_to(folder).as_posix()
     assert "tickets without near duplicates loss 1 better" in show(client, "runs").rows()[report][0]
     page = show(client, "evaluation", name=report)
