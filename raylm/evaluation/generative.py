@@ -85,7 +85,7 @@ def grade_job(
     scores = (
         _score_with_rewards(config, model, task, answered) if answered and task.rewards and not job.is_judged else {}
     )
-    labels = Labels(question.reference for question in job.rows) if job.has_labels else None
+    labels = _list_labels(job, [completion for _, completion in answered])
     for question, completion in answered:
         if job.is_judged:
             line = _prepare_for_judge(question, completion)
@@ -98,9 +98,8 @@ def grade_job(
         else:
             line = grade_completion(task, question, completion, may_think=may_think)
         if labels and question.reference and is_counted(line):
-            _grade_label(
-                line, labels, question, completion.parsed.answer if task.rewards else str(line["answer"] or "")
-            )
+            answer = completion.parsed.answer if task.rewards else str(line["answer"] or "")
+            _grade_label(line, labels, question, answer)
         if is_counted(line):
             notes = {TRUNCATED: completion.finish_reason == "length", _STOPPED: question.id in stopped}
             line["notes"] = [*line.get("notes", ()), *(note for note, applies in notes.items() if applies)]
@@ -167,11 +166,23 @@ def grade_answer(task: TaskConfig, question: Question, completion: Completion, *
     return line
 
 
+def _list_labels(job: Job, completions: Sequence[Completion]) -> Labels | None:
+    """Returns a job's labels, unless a reward or a judge grades answers that mostly don't name one."""
+    assert job.task is not None
+    if not job.has_labels:
+        return None
+    labels = Labels(question.reference for question in job.rows)
+    if not (job.task.rewards or job.is_judged):
+        return labels
+    num_naming = sum(any(labels.find(completion.parsed.answer)) for completion in completions)
+    return labels if num_naming > len(completions) / 2 else None
+
+
 def _grade_label(line: RowResult, labels: Labels, question: Question, answer: str) -> None:
     line["label"] = labels.get(question.reference) or question.reference
-    line["predicted_label"] = labels.find(answer)
+    line["named_labels"] = labels.find(answer)
     for key in ("exact_match", "correct"):
-        if key in line and labels.get(answer) == line["label"]:
+        if key in line and not question.is_correct and labels.get(answer) == line["label"]:
             line[key] = True
 
 

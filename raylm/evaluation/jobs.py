@@ -46,7 +46,8 @@ from raylm.utils.keys import compute_key
 
 logger = logging.getLogger(__name__)
 
-_LABEL_SAMPLE_ROWS = 1000
+_LABEL_SAMPLE_ROWS = 500
+"""Enough rows to recognize labels, and to tell whether a model guesses them."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -169,8 +170,9 @@ def read_dataset_jobs(config: EvaluateConfig, folder: str | None = None, model: 
         if config.rewards or config.scores_answers or config.judge:
             jobs += _list_generative_jobs(answer_config, source, files, source_rows, has_labels=has_labels)
         elif has_labels:  # a loss can't show that a model only guesses
-            ids = {question.id for question in _read_questions(answer_config, files, source_rows) if question.reference}
-            if answerable := [row for row in source_rows if row.number in ids]:
+            asked = spread_rows(source_rows, _LABEL_SAMPLE_ROWS if config.metrics else None)
+            ids = {question.id for question in _read_questions(answer_config, files, asked) if question.reference}
+            if answerable := [row for row in asked if row.number in ids]:
                 jobs += _list_generative_jobs(answer_config, source, files, answerable, has_labels=True)
         if not config.scores_rows:
             continue
@@ -188,7 +190,7 @@ def check_jobs(config: EvaluateConfig, jobs: Sequence[Job]) -> None:
     """Raises RaylmError for metrics and rewards that cannot be used, and for two jobs with the same name."""
     check_metrics(config.metrics, {metric for job in jobs for metric in job.metrics})
     defaults = {job.metrics[0] for job in jobs}
-    if "loss" in defaults:
+    if "loss" in defaults and not config.metrics:
         defaults |= {"perplexity", "loss_per_byte"}  # the latter if the tokenizers turn out to differ
     check_margins(config.margin, {*config.metrics, *defaults})
     for job in jobs:
@@ -318,7 +320,7 @@ def _read_questions(
 ) -> Iterator[Question]:
     for row in rows:
         with suppress(DataError):  # the row's own job reports its problem
-            yield from build_dataset_questions(config, files, [row])
+            yield from build_dataset_questions(config, files, [row], reads_images=False)
 
 
 def _list_generative_jobs(

@@ -148,7 +148,7 @@ def generate_with_cache(
     for entry, requests in work:
         for row, request in requests.items():
             if _look_up(entry, row, request) is None:
-                missing[entry, row, request.sampling.max_tokens] = request
+                missing[entry, row, _identify(row, request, request.sampling.max_tokens)] = request
     if missing:
         _generate(model, missing)
     return [
@@ -157,9 +157,7 @@ def generate_with_cache(
     ]
 
 
-def _generate(
-    model: Candidate, requests: Mapping[tuple[CacheEntry[Completion | Refusal], int, int | None], Request]
-) -> None:
+def _generate(model: Candidate, requests: Mapping[tuple[CacheEntry[Completion | Refusal], int, int], Request]) -> None:
     if not model.plan.in_process:
         require_ray()
     pending = list(requests.items())
@@ -168,8 +166,8 @@ def _generate(
         show_rows("generating", len(pending), model=model.name) as progress,
     ):
         for index, result in engine.generate(list(requests.values())):
-            (entry, row, limit), request = pending[index]
-            key = _identify(row, request, limit)
+            (entry, row, key), request = pending[index]
+            limit = request.sampling.max_tokens
             entry.rows[key] = result
             if isinstance(result, Completion) and result.finish_reason == "stop":  # holds for any limit that it fits
                 length = min(filter(None, (result.completion_tokens, limit)))

@@ -9,7 +9,7 @@ from typing import Literal
 from raylm.config.evaluation import ANSWER_METRICS
 from raylm.errors import DataError, join_names
 from raylm.evaluation.labels import find_most_common_label, may_be_guessing
-from raylm.evaluation.results import Results, RowResult, name_dataset
+from raylm.evaluation.results import Results, RowResult, list_dataset_tasks, name_dataset
 from raylm.evaluation.statistics import (
     METRICS,
     MIN_ROWS,
@@ -26,6 +26,7 @@ from raylm.evaluation.truncation import (
     FAILED_REWARD,
     NO_JUDGMENT,
     TRUNCATED,
+    compute_max_drop,
     fill_failed_rewards,
     list_tied,
     settle_unknown,
@@ -70,7 +71,7 @@ class TaskResult:
         difference: New minus old; None for one model, except that a reward model is compared with chance.
         verdict: `better`, `worse`, `within noise`, `cannot tell`, or `may be guessing` in place of `better`; empty
             without a difference, for `rewards/NAME`, and if `finished` has improved.
-        max_drop: How much worse the new model could be, by the 95% interval and however its unknown rows turn out.
+        max_drop: How much worse the new model could be, at 95% confidence and however its unknown rows turn out.
             Negative if it's better throughout, and None if the interval can't be trusted.
         remarks: What else a reader should know about the task's rows.
         problem: Why the two scores can't be compared; empty if they can.
@@ -139,10 +140,9 @@ def _flag_guessing(
         trained = trained_ids.get(task, ())
         if may_be_guessing([line for line in lines if line["id"] not in trained]):
             guessed.add(name_dataset(task))
+    tasks = list_dataset_tasks(guessed)
     return [
-        replace(result, verdict="may be guessing")
-        if result.verdict == "better" and name_dataset(result.task) in guessed
-        else result
+        replace(result, verdict="may be guessing") if result.verdict == "better" and result.task in tasks else result
         for result in results
     ]
 
@@ -271,8 +271,7 @@ def _summarize_task(
         if len(models) > 1 or _is_reward_model(new):
             problem = _find_problem(name, old, new) if unseen else "all rows were trained on. Evaluate on other data"
             difference = compare_paired(metric, old, new) if len(models) > 1 else compare_with_chance(new)
-            drop = -difference.low if metric.higher_is_better else difference.high
-            max_drop = None if problem or result.groups < MIN_ROWS else drop
+            max_drop = None if problem or result.groups < MIN_ROWS else compute_max_drop(metric, difference, old, new)
             result = replace(result, difference=difference, problem=problem, max_drop=max_drop)
         if len(models) > 1 and metric.is_accuracy:
             rows = list(zip(ids, old, new, strict=True))

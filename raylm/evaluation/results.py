@@ -3,7 +3,7 @@
 import json
 import math
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import TypedDict
 
@@ -32,7 +32,7 @@ class RowResult(TypedDict, total=False):
     answer: str | int | None
     text: str
     label: str  # the reference, if the references are labels
-    predicted_label: str | None  # the label that the answer names
+    named_labels: list[str | None]  # the first and the last label in the answer
     judgments: list[str]  # with the new answer as A, and then as B
     # Scores
     correct: bool
@@ -70,8 +70,13 @@ def is_counted(line: RowResult) -> bool:
 
 
 def name_dataset(task: str) -> str:
-    """Returns the name that all of a dataset's tasks share."""
-    return task.removesuffix(ANSWERED).removesuffix(JUDGED)
+    """Returns the name of a generative task's dataset."""
+    return re.sub(f"({ANSWERED}|{JUDGED})$", "", task)
+
+
+def list_dataset_tasks(datasets: Iterable[str]) -> set[str]:
+    """Returns the names that these datasets' tasks can have."""
+    return {name + ending for name in datasets for ending in ("", ANSWERED, JUDGED)}
 
 
 def name_folder(label: str, *content: object) -> str:

@@ -91,14 +91,13 @@ class EvaluationResult(ReadableResult):
     @property
     def verdict(self) -> Verdict:
         """The verdict across all results: `worse` if any is, beyond its margin; else `cannot tell` if anything could
-        be; else the first that any has of `better`, `may be guessing`, `worse`, `cannot tell` and `within noise`."""
+        be; else the first that any has of `may be guessing`, `better`, `worse`, `cannot tell` and `within noise`."""
         if self.check.outcome != "passes":
             return "worse" if self.check.outcome == "fails" else "cannot tell"
         verdicts = {result.verdict for result in self.results}
-        if "better" in verdicts:
-            return "cannot tell" if any(result.tied for result in self.results) else "better"
-        order: tuple[Verdict, ...] = ("may be guessing", "worse", "cannot tell", "within noise")
-        return next((verdict for verdict in order if verdict in verdicts), "cannot tell")
+        order: tuple[Verdict, ...] = ("may be guessing", "better", "worse", "cannot tell", "within noise")
+        verdict = next((verdict for verdict in order if verdict in verdicts), "cannot tell")
+        return "cannot tell" if verdict == "better" and any(result.tied for result in self.results) else verdict
 
     @property
     def rows_dataframe(self) -> "pd.DataFrame":

@@ -14,7 +14,7 @@ from raylm.data.dataset import Use, open_dataset
 from raylm.data.schema import MESSAGE_LISTS
 from raylm.data.tokenization.source import TokenizerSource
 from raylm.errors import ConfigError, DataError, RaylmError, StorageError
-from raylm.evaluation.results import Results, name_dataset
+from raylm.evaluation.results import Results, list_dataset_tasks
 from raylm.inference.plan import EnginePlan
 from raylm.inference.reading import INHERITED_SETTINGS, read_like_run
 from raylm.models.files.export_record import find_record
@@ -95,7 +95,7 @@ def mark_choosing_rows(config: EvaluateConfig, model: ResolvedModel | None, resu
                 paths = {make_path_absolute(source.path) for source in run.data.eval}
                 names = {source.metric_name for source in config.data if make_path_absolute(source.path) in paths}
     return {
-        task: [line | {"chose_model": True} for line in lines] if name_dataset(task) in names else lines
+        task: [line | {"chose_model": True} for line in lines] if task in list_dataset_tasks(names) else lines
         for task, lines in results.items()
     }
 

@@ -260,9 +260,12 @@ def read_questions(name: str, task: TaskConfig, files: Sequence[SourceFile], lim
 
 
 def build_dataset_questions(
-    config: EvaluateConfig, files: Sequence[SourceFile], rows: Sequence[SourceRow]
+    config: EvaluateConfig, files: Sequence[SourceFile], rows: Sequence[SourceRow], *, reads_images: bool = True
 ) -> list[Question]:
     """Converts a dataset's rows into questions for a generative task.
+
+    Args:
+        reads_images: Turn it off if the questions won't be asked.
 
     Raises:
         DataError: A row is malformed, has an unreadable image, or already has the chat template applied.
@@ -287,7 +290,7 @@ def build_dataset_questions(
             loaded = parser.load(row.raw.text)
             dataset_prompt = parser.build_prompt(loaded, row.raw.format)
             has_end = dataset_prompt.text is None or parser.parse(loaded, row.raw.format).kind != "text"
-            image_digests = digest_images(dataset_prompt.messages, file.path)
+            image_digests = digest_images(dataset_prompt.messages, file.path) if reads_images else ()
             if image_digests and not all(source.is_function for source in config.rewards):
                 raise RowProblem("has images, which a reward model wouldn't see.", "Use a reward function or a judge.")
             if config.judge and len(dataset_prompt.completion_positions) > 1:

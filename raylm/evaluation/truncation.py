@@ -9,7 +9,7 @@ import re
 from collections.abc import Sequence
 
 from raylm.evaluation.results import RowResult, is_counted
-from raylm.evaluation.statistics import METRICS, Metric
+from raylm.evaluation.statistics import METRICS, Difference, Metric, count_groups
 from raylm.inference.backends.protocol import Completion
 
 TRUNCATED = "truncated"
@@ -82,6 +82,19 @@ def settle_unknown(
     for row in tied:
         best[row][metric.value] = worst[row][metric.value]
     return best, worst
+
+
+def compute_max_drop(metric: Metric, change: Difference, old: Sequence[RowResult], new: Sequence[RowResult]) -> float:
+    """Returns how much worse the new model could be.
+
+    A t interval shrinks to nothing if the rewards or chrF scores tie. But a failure that n questions don't show could
+    still affect 3 / n of all questions (the rule of three).
+    """
+    if not metric.higher_is_better:
+        return change.high
+    low, high = _find_range(metric, [*old, *new])
+    unseen = 0 if metric.is_accuracy else 3 / count_groups(new) * (high - low)
+    return max(-change.low, unseen - change.value)
 
 
 def _find_range(metric: Metric, lines: Sequence[RowResult]) -> tuple[float, float]:

@@ -200,6 +200,12 @@ import json
 def ends_right(completions, intent):
     return [float(text.endswith(right)) for text, right in zip(completions, intent)]
 
+def starts_right(completions, intent):
+    return [float(text.startswith(right)) for text, right in zip(completions, intent)]
+
+def names_parity(completions, intent):
+    return [float(text == ["even", "odd"][int(right)]) for text, right in zip(completions, intent)]
+
 def parses(completions, intent):
     return [float(json.loads(text) == json.loads(right)) for text, right in zip(completions, intent)]
 """
@@ -246,6 +252,8 @@ class Case:
 
 GUESSING = "may be guessing"
 BY_SENTENCE = {"rewards": "score.py:ends_right"}
+BY_START = {"rewards": "score.py:starts_right"}
+BY_PARITY = {"rewards": "score.py:names_parity"}
 BY_JSON = {"rewards": "score.py:parses"}
 CASES = {
     "one label for all": Case(get_intent, chatter, lambda number: INTENTS[0], GUESSING),
@@ -269,6 +277,15 @@ CASES = {
     ),
     "a rewarded guess": Case(get_intent, chatter, lambda _: f"It is {INTENTS[0]}", GUESSING, settings=BY_SENTENCE),
     "a rewarded label": Case(get_intent, chatter, lambda n: f"It is {get_intent(n)}", "better", settings=BY_SENTENCE),
+    "a rewarded label with a reason": Case(
+        get_intent, chatter, lambda n: f"{get_intent(n)}, not {INTENTS[0]}", "better", settings=BY_START
+    ),
+    "labels that only the reward understands": Case(
+        lambda n: str(n % 2), chatter, lambda n: ["even", "odd"][n % 2], "better", settings=BY_PARITY
+    ),
+    "a small set of many classes": Case(
+        lambda n: f"intent_{n % 33}", chatter, lambda _: "intent_0", GUESSING, settings={"metrics": "chrf"}
+    ),
     "luck on three repeated prompts": Case(
         str, str, lambda number: str(number * (number > 3)), "within noise", questions=[*range(1, 13)] * 8
     ),

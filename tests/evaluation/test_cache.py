@@ -1,5 +1,6 @@
 """Results are reused unless something that affects them has changed. tests/runs/test_fingerprint.py changes files."""
 
+import json
 import shutil
 from pathlib import Path
 from typing import Any
@@ -166,6 +167,16 @@ def test_a_reward_reuses_a_completion_that_ended_by_itself(
     raylm.evaluate(tiny_model_dir, metrics="exact_match", **settings)
     result = raylm.evaluate(tiny_model_dir, rewards=lambda completions: [1], **settings)
     assert (list(result.rows_dataframe["text"]), starts.call_count) == ([text], num_starts)
+
+
+def test_tasks_that_differ_only_in_their_stop_strings_each_get_a_truncated_answer(
+    tiny_model_dir: Path, tmp_path: Path
+) -> None:
+    task = {"data": str(write_rows(tmp_path / "rows.jsonl", [{"q": "who?"}])), "prompt": "{{ q }}", "chat": True}
+    file = tmp_path / "tasks.yaml"
+    file.write_text(json.dumps({"tasks": {stop: task | {"stop": [stop]} for stop in ("END", "STOP")}}))
+    result = raylm.evaluate(tiny_model_dir, tasks=file, max_tokens=2, output=tmp_path / "evals")
+    assert [each.rows for each in result.results] == [1, 1]
 
 
 def test_rows_with_samples_are_timed_separately(

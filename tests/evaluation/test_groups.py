@@ -38,6 +38,8 @@ GREETED = [converse("Hi", "Hello", f"question {number}", f"text {number}") for n
         (list_references(20, *[3] * 11), (12, 0), 12),
         (list_references(8, 8, 8), (3, 0), 3),
         (list_references(20), (20, 20), 1),  # "Write a poem"
+        (list_references(51, 50, 50), (53, 51), 3),
+        (GREETED + list_references(*[1] * 80), (100, 20), 100),
         (TURNS, (12, 0), 36),
         (GREETED, (20, 20), 20),
     ],

@@ -24,8 +24,10 @@ INTENT = "balance not updated after cheque or cash deposit"
         ([f"{INTENT} again", "other", "other"], False),
         (["x" * 65, "other", "other"], False),
         (["yes", "Yes"], False),
-        (["yes", "yes", "no", "maybe"], False),
-        (["yes", "yes", "no", "no", "", "", "", ""], False),
+        (["yes", "yes", *"abcde"], True),
+        (["yes", "yes", *"abcdef"], False),
+        (["12345678901234567890", "12345678901234567891", "1"], False),
+        (["yes", "yes", "no", *[""] * 5], False),
     ],
 )
 def test_labels_are_short_and_shared(references: list[str], expected: bool) -> None:
@@ -39,16 +41,18 @@ def test_copies_of_a_row_do_not_share_a_label() -> None:
 @pytest.mark.parametrize(
     ("answer", "equals", "names"),
     [
-        (" Card. ", "card", "card"),
-        ("card...", None, "card"),
-        ("Not card, but card arrival.", None, "card arrival"),
-        ("cards, or card_linking", None, None),
-        ("It's -1", None, "-1"),
-        ("", None, None),
+        (" Card. ", "card", ["card", "card"]),
+        ("card...", None, ["card", "card"]),
+        ("Not card, but Card arrival.", None, ["card", "card arrival"]),
+        ("cards, or card_linking", None, [None, None]),
+        ("It's -1", None, ["-1", "-1"]),
+        ("That's a 1", None, ["1", "1"]),
+        ("这是正面的。", None, ["正面", "正面"]),
+        ("", None, [None, None]),
     ],
 )
-def test_an_answer_equals_or_names_a_label(answer: str, equals: str | None, names: str | None) -> None:
-    labels = Labels(["card", "card arrival", "Card.", "1", "-1"])
+def test_an_answer_equals_or_names_a_label(answer: str, equals: str | None, names: list[str | None]) -> None:
+    labels = Labels(["card", "card arrival", "Card.", "1", "-1", "A", "正面"])
     assert (labels.get(answer), labels.find(answer)) == (equals, names)
 
 
@@ -56,7 +60,7 @@ def test_an_answer_equals_or_names_a_label(answer: str, equals: str | None, name
 def test_with_two_labels_it_is_fishers_exact_test(num_right: int) -> None:
     """`num_right` of each label's 20 rows are right."""
     lines = [
-        {"id": (label, row), "label": label, "predicted_label": label if row < num_right else other}
+        {"id": (label, row), "label": label, "named_labels": [label if row < num_right else other]}
         for label, other in ("ab", "ba")
         for row in range(20)
     ]
@@ -69,8 +73,8 @@ def test_a_random_guesser_rarely_passes() -> None:
     rng = np.random.default_rng(0)
     num_passed = 0
     for _ in range(300):
-        pairs = rng.choice(list("abcd"), (40, 2), p=[0.4, 0.3, 0.2, 0.1])
-        lines = [{"id": row, "label": label, "predicted_label": guess} for row, (label, guess) in enumerate(pairs)]
+        pairs = rng.choice(list("abcd"), (40, 3), p=[0.4, 0.3, 0.2, 0.1])
+        lines = [{"id": row, "label": label, "named_labels": guesses} for row, (label, *guesses) in enumerate(pairs)]
         num_passed += not may_be_guessing(lines)
     assert num_passed <= 12
 
@@ -78,18 +82,18 @@ def test_a_random_guesser_rarely_passes() -> None:
 def test_guessing_withholds_only_its_own_datasets_loss() -> None:
     def score(nats: float, predicted: str | None) -> dict[str, list[dict[str, object]]]:
         losses = [{"id": row, "nats": nats, "tokens": 1} for row in range(20)]
-        answers = [{"id": row, "label": "ab"[row % 2], "predicted_label": predicted, "chrf": 0} for row in range(20)]
+        answers = [{"id": row, "label": "ab"[row % 2], "named_labels": [predicted], "chrf": 0} for row in range(20)]
         return {
-            "intents-answers": [line | {"exact_match": False} for line in answers],
-            "intents": losses,
-            "chats": losses,
+            "gold-answers-answers": [line | {"exact_match": False} for line in answers],
+            "gold-answers": losses,
+            "gold": losses,
         }
 
     results = summarize_results({"old": score(7, None), "new": score(1, "a")}, ["loss"])
     assert [(result.task, result.metric, result.verdict) for result in results] == [
-        ("intents-answers", "exact_match", "within noise"),
-        ("intents", "loss", "may be guessing"),
-        ("chats", "loss", "better"),
+        ("gold-answers-answers", "exact_match", "within noise"),
+        ("gold-answers", "loss", "may be guessing"),
+        ("gold", "loss", "better"),
     ]
 
 

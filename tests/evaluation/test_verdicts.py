@@ -103,6 +103,8 @@ def loss(shift: float) -> Results:
         (accuracy(1000, 1000), accuracy(990, 1000), ["margin.accuracy=0.02"], 0, "1.6 points"),
         (accuracy(1000, 1000), accuracy(990, 1000), ["margin.accuracy=0.01"], 3, "accuracy is worse"),
         (accuracy(9, 9), accuracy(9, 9), ["margin.accuracy=0.9"], 4, "too few"),
+        (rewards(*[2.0] * 12), rewards(*[2.0] * 12), ["margin.reward=0.4"], 4, "by up to 0.5"),
+        (rewards(*[0.0, 2.0] * 10), rewards(*[0.0, 2.0] * 10), ["margin.reward=0.4"], 0, "by up to 0.3"),
         (loss(0), loss(0.01), [], 3, "loss is worse"),
         (loss(0), loss(0.01), ["margin.loss=0.02"], 0, "loss could still be worse by up to 0.0166"),
         (loss(0), loss(0.01), ["margin.perplexity=0.2"], 0, "perplexity could still"),

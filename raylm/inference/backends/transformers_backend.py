@@ -77,6 +77,9 @@ class TransformersBackend:
         self._max_batch_tokens = _MAX_BATCH_TOKENS[self._device.type]
         self._lock = threading.Lock()
         self._is_closed = False
+        for layers in self._network.modules():  # after Ctrl-C, `close` shouldn't wait for a whole forward pass
+            for layer in layers if isinstance(layers, torch.nn.ModuleList) else ():
+                layer.register_forward_pre_hook(lambda layer, inputs: self._check_open())
 
     def generate(self, requests: Sequence[Request]) -> Generator[tuple[int, Completion | Refusal], None, None]:
         """See `Engine.generate`."""
@@ -276,4 +279,5 @@ def _iterate_steps(
         if not is_finalizing():  # by then, the thread can't run anymore
             is_closed.set()
             may_continue.release()
-            thread.join()
+            if waits_for_reader:
+                thread.join()

@@ -111,6 +111,21 @@ def test_a_row_arrives_before_its_batch_ends(engine: TransformersBackend) -> Non
     assert (order, waits) == ([1, 2, 0], [True] * 9)
 
 
+def test_closing_stops_a_forward_pass_between_layers(engine: TransformersBackend) -> None:
+    first, last = engine._network.model.layers
+    calls = []
+
+    def close_in_first_layer(module: Any, inputs: Any, output: Any) -> None:
+        calls.append("first")
+        engine._is_closed = True
+
+    first.register_forward_hook(close_in_first_layer)
+    last.register_forward_hook(lambda *arguments: calls.append("last"))
+    with pytest.raises(ModelError):
+        generate(engine, make_requests())
+    assert calls == ["first"]
+
+
 def test_a_late_oom_error_repeats_only_unfinished_rows_and_frees_its_tensors(engine: TransformersBackend) -> None:
     tensors = []
 
