@@ -1,0 +1,107 @@
+"""An evaluation's answers, as the terminal, the reports and the web UI show them. evaluation/mistakes.py picks them."""
+
+from dataclasses import dataclass, field
+from typing import Literal
+
+from raylm.utils.formatting import format_count
+
+Spans = list[tuple[str, bool]]
+"""A text in pieces, each with whether it's highlighted as a difference."""
+
+
+@dataclass(frozen=True, slots=True)
+class ShownText:
+    """A reference or a model's answer. `grades` are `right`, `wrong`, `unknown`, or scores such as `chrF 81.8`."""
+
+    heading: str
+    spans: Spans
+    grades: list[str] = field(default_factory=list)
+
+    @property
+    def text(self) -> str:
+        """The text without highlights."""
+        return "".join(text for text, _ in self.spans)
+
+
+@dataclass(frozen=True, slots=True)
+class ShownAnswers:
+    """A question with its reference if it has one, then the new model's answer, then the base model's."""
+
+    question: str
+    texts: list[ShownText]
+
+
+@dataclass(frozen=True, slots=True)
+class PartAccuracy:
+    """How the models did on the rows whose reference has a certain label or JSON field.
+
+    Attributes:
+        accuracy: Model -> the share of these rows that it got right, the new model last.
+        mistakes: What the new model did instead -> how often, the most common first.
+    """
+
+    name: str
+    num_rows: int
+    accuracy: dict[str, float]
+    mistakes: dict[str, int]
+
+
+@dataclass(frozen=True, slots=True)
+class Breakdown:
+    """The accuracy for each label or JSON field, worst first.
+
+    Attributes:
+        parsed: Model -> the share of its answers that parse as a JSON object. Empty for labels.
+        invented: The new model's fields that no reference has -> how often, the most common first.
+    """
+
+    kind: Literal["label", "field"]
+    parts: list[PartAccuracy]
+    parsed: dict[str, float] = field(default_factory=dict)
+    invented: dict[str, int] = field(default_factory=dict)
+
+    @property
+    def table(self) -> list[list[str]]:
+        """The cells of a table. The first row has the headings."""
+        rows = [[self.kind, "rows", *self.parts[0].accuracy, "most common mistakes"]]
+        for part in self.parts:
+            shares = [f"{share:.1%}" for share in part.accuracy.values()]
+            rows.append([part.name, f"{part.num_rows:,}", *shares, _format_most_common(part.mistakes)])
+        return rows
+
+    @property
+    def notes(self) -> list[str]:
+        """What the table can't say about JSON answers."""
+        shares = ", ".join(f"{model} {share:.1%}" for model, share in self.parsed.items())
+        notes = {"valid JSON objects": shares, "fields that no reference has": _format_most_common(self.invented)}
+        return [f"{subject}: {text}" for subject, text in notes.items() if text]
+
+
+@dataclass(frozen=True, slots=True)
+class TaskAnswers:
+    """A task's worst answers. The counts and the breakdown cover all the rows behind its score.
+
+    Attributes:
+        num_wrong: Number of the new model's mistakes, which lead `rows`. None if answers only have a score.
+        num_unknown: Number of answers that were cut off and could still have gone either way. They come next.
+    """
+
+    rows: list[ShownAnswers]
+    num_rows: int
+    num_wrong: int | None = None
+    num_unknown: int = 0
+    breakdown: Breakdown | None = None
+
+    @property
+    def summary(self) -> str:
+        """Such as `21 mistakes in 40 answers`."""
+        answers = format_count(self.num_rows, "answer")
+        if self.num_wrong is None:
+            return answers
+        unknown = f" ({self.num_unknown:,} unknown)" if self.num_unknown else ""
+        return f"{format_count(self.num_wrong, 'mistake')} in {answers}{unknown}"
+
+
+def _format_most_common(counts: dict[str, int]) -> str:
+    texts = [f"{name} ({count:,})" for name, count in counts.items()]
+    return ", ".join(texts if len(texts) <= 3 else [*texts[:3], "…"])
