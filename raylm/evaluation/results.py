@@ -27,6 +27,7 @@ class RowResult(TypedDict, total=False):
     choices: Sequence[str]
     expected: str | int
     answer: str | int | None
+    label: str  # the reference's canonical spelling, if the references are labels
     text: str
     judgments: list[str]  # with the new answer as A, and then as B
     # Scores
