@@ -2,7 +2,7 @@
 
 import json
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from textwrap import shorten
 
@@ -10,6 +10,7 @@ from rich.console import Console
 from rich.text import Text
 
 import raylm
+from raylm.reports.answers import ShownAnswers
 
 ROOT = Path(__file__).parent.parent
 IDENTITY = ROOT / "examples/data/identity_heldout.json"
@@ -18,12 +19,13 @@ GENERAL = ROOT / "examples/data/general.json"
 """General questions that the model should still get right after training, with keywords for a correct answer."""
 NAMES = "Rayla", "Raylm"
 """The model's new name and maker."""
+SHOWN_QUESTIONS = "Give me a short introduction of yourself.", "What is the capital of France?"
 
 
 def print_comparison(comparison: raylm.EvaluationResult) -> None:
     """Prints a few answers before and after training, then the verdict for each multiple-choice task."""
     print()
-    print_answers(comparison.completions)
+    print_answers(comparison.answers[IDENTITY.stem].rows, comparison.answers[GENERAL.stem].rows)
     for result in comparison.results:
         if result.metric == "accuracy":
             before, after = (score.value for score in result.scores.values())
@@ -31,18 +33,18 @@ def print_comparison(comparison: raylm.EvaluationResult) -> None:
     print(f"Full report: {comparison.report}")
 
 
-def print_answers(answers: Mapping[str, Sequence[Mapping[str, str]]]) -> None:
+def print_answers(identity: Sequence[ShownAnswers], general: Sequence[ShownAnswers]) -> None:
     """Prints one question of each kind with both models' answers, and counts the right answers to all questions."""
     console = Console(highlight=False)
-    identity = answers[IDENTITY.stem]
-    general = answers[GENERAL.stem]
-    models = list(identity[0])[2:4]  # the base and the fine-tuned model
-    for row in (identity[0], general[-1]):
-        console.print(Text(row["question"], "bold"))
-        for label, model in zip(("before", "after "), models, strict=True):
-            console.print(f"  {label}", _mark_answer(row["question"], row[model]))
+    for row in (*identity, *general):
+        if row.question in SHOWN_QUESTIONS:
+            _, tuned, base = row.texts
+            console.print(Text(row.question, "bold"))
+            console.print("  before", _mark_answer(row.question, base.text))
+            console.print("  after ", _mark_answer(row.question, tuned.text))
     for title, rows in (("Answers with the new name and maker", identity), ("Right general answers", general)):
-        before, after = (sum(is_right(row["question"], row[model]) for row in rows) for model in models)
+        before = sum(is_right(row.question, row.texts[2].text) for row in rows)
+        after = sum(is_right(row.question, row.texts[1].text) for row in rows)
         console.print(f"{title}: {before} → {after} of {len(rows)}")
 
 

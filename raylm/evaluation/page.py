@@ -3,7 +3,7 @@
 import logging
 import os
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from pydantic import TypeAdapter, ValidationError
@@ -12,18 +12,12 @@ from raylm.config.evaluation import EvaluateConfig
 from raylm.data.duplicates.search import DuplicateExample
 from raylm.errors import DataError
 from raylm.evaluation.duplicates import DuplicateReport
-from raylm.evaluation.report import (
-    TaskResult,
-    build_results_table,
-    collect_answers,
-    find_unused,
-    format_metric,
-    format_notes,
-)
+from raylm.evaluation.report import TaskResult, build_results_table, find_unused, format_metric, format_notes
 from raylm.evaluation.results import Results, name_folder
 from raylm.models.resolved import ResolvedModel
+from raylm.reports.answers import TaskAnswers
 from raylm.reports.pages.render import render, write_report
-from raylm.reports.run_evaluation import RunEvaluation, ShownAnswers, ShownVerdict
+from raylm.reports.run_evaluation import RunEvaluation, ShownVerdict
 from raylm.reports.run_report import update_run_report
 from raylm.runs.events import read_start_time
 from raylm.runs.outputs import stage_output
@@ -46,7 +40,7 @@ class EvaluationReport:
         models: Their names, the new model last.
         table: See `build_results_table`.
         verdicts: One for each row of the table below the headings.
-        answers: Task -> its questions, mistakes and large changes first.
+        answers: Task -> its worst answers, and its accuracy by label or JSON field.
         near_duplicates: Task -> some of its rows that nearly repeat a training row.
     """
 
@@ -54,7 +48,7 @@ class EvaluationReport:
     table: list[list[str]]
     verdicts: list[str]
     notes: list[str]
-    answers: dict[str, list[ShownAnswers]]
+    answers: dict[str, TaskAnswers]
     near_duplicates: dict[str, list[DuplicateExample]] = field(default_factory=dict)
 
 
@@ -62,7 +56,11 @@ _JSON = TypeAdapter(EvaluationReport)
 
 
 def write_evaluation_report(
-    output: AnyPath, results: Sequence[TaskResult], models: Mapping[str, Results], duplicates: DuplicateReport
+    output: AnyPath,
+    results: Sequence[TaskResult],
+    models: Mapping[str, Results],
+    answers: dict[str, TaskAnswers],
+    duplicates: DuplicateReport,
 ) -> AnyPath:
     """Writes report.json and report.html to their own folder in `output`, and returns the HTML file's path."""
     results = [*results, *duplicates.labeled_results]
@@ -71,7 +69,7 @@ def write_evaluation_report(
         table=build_results_table(results),
         verdicts=[result.verdict for result in results],
         notes=[*format_notes(results, find_unused(models)), *duplicates.format_notes()],
-        answers={task: [_split_cells(cells) for cells in rows] for task, rows in collect_answers(models).items()},
+        answers=answers,
         near_duplicates=duplicates.examples,
     )
     folder = output / name_folder(f"report-{'-vs-'.join(reversed(report.models))}", report)
@@ -94,7 +92,7 @@ def add_evaluation_to_run(
     explicit: EvaluateConfig,
     model: ResolvedModel,
     results: Sequence[TaskResult],
-    answers: Mapping[str, Sequence[Mapping[str, str]]],
+    answers: Mapping[str, TaskAnswers],
     report: AnyPath,
     files: Sequence[str] = (),
 ) -> None:
@@ -108,7 +106,7 @@ def add_evaluation_to_run(
         return
     run = parse_path(model.run)
     has_users_rows = bool(explicit.data or explicit.tasks or explicit.suite)
-    first_answers = [_split_cells(cells) for rows in answers.values() for cells in rows[:_MAX_RUN_ANSWERS]]
+    first_answers = {task: replace(shown, rows=shown.rows[:_MAX_RUN_ANSWERS]) for task, shown in answers.items()}
     has_the_rows = not isinstance(run, Path) and list(files) == [to_location(run / HELD_OUT_FILE)]
     link = ""
     if isinstance(run, Path) and isinstance(report, Path):
@@ -118,7 +116,7 @@ def add_evaluation_to_run(
         evaluation = RunEvaluation(
             step=model.step,
             verdicts=_list_verdicts(results),
-            answers=first_answers if is_own_folder or has_the_rows else [],
+            answers=first_answers if is_own_folder or has_the_rows else {},
             report=link,
         )
         is_overwritten = read_start_time(run) != model.ancestors[0].started
@@ -142,10 +140,3 @@ def _list_verdicts(results: Sequence[TaskResult]) -> list[ShownVerdict]:
 def _is_before_and_after(explicit: EvaluateConfig, model: ResolvedModel) -> bool:
     is_copy = model.weights is not None and parse_path(model.weights).name != "export"  # such as a quantized one
     return explicit.against == "auto" and not (is_copy or explicit.adapter)
-
-
-def _split_cells(cells: Mapping[str, str]) -> ShownAnswers:
-    texts = {heading: text for heading, text in cells.items() if heading not in ("question", "change")}
-    if not texts.get("expected"):
-        texts.pop("expected", None)
-    return ShownAnswers(cells["question"], texts, cells.get("change", ""))

@@ -35,12 +35,6 @@ _DOUBTS = {
     NO_JUDGMENT: "the missing judgments could change the verdict. Raise judge.max_tokens, or use another judge",
 }
 _BY_POSITION = "the judge chose by position in most pairs. Use a stronger judge"
-_SHOWN_ROWS = 100
-"""Maximum number of answers to a task on the page."""
-_PRINTED_ROWS = 3
-"""Number of answers in the terminal."""
-_LINE_CHARS = 100
-"""Maximum length of an answer in the terminal."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -414,82 +408,3 @@ def format_notes(results: Sequence[TaskResult], unused: Unused) -> list[str]:
     for task, count in {result.task: result.trained for result in results if result.trained}.items():
         lines.append(f"{task}: left out {format_count(count, 'row')} that one of the models was trained on")
     return lines + _explain_verdicts(results)
-
-
-def collect_answers(models: Mapping[str, Results]) -> dict[str, list[dict[str, str]]]:
-    """Returns the models' answers side by side for each task. Wrong answers come first, then the largest changes.
-
-    An answer is a choice, a completion, or the part of it that a pattern extracts. Questions that both models got right
-    are left out, and choices come after the generative tasks.
-
-    Args:
-        models: Name -> results, the new model last.
-    """
-    names = list(models)
-    old = models[names[0]]
-    new = models[names[-1]]
-    shown: dict[str, list[dict[str, str]]] = {}
-    for task in new:
-        before = {line["id"]: line for line in old.get(task, ()) if "answer" in line}
-        after = {line["id"]: line for line in new[task] if "answer" in line}
-        changes = {row: _get_score(after[row]) - _get_score(before[row]) for row in after if row in before}
-        if len(models) > 1 and any("correct" in line for line in after.values()):
-            changes = {row: change for row, change in changes.items() if change or not after[row]["correct"]}
-        shown[task] = []
-        for row in sorted(changes, key=lambda row: _rank_answer(after[row], changes[row]))[:_SHOWN_ROWS]:
-            cells = {
-                "question": str(after[row].get("prompt", after[row]["question"])),
-                "expected": _format_answer(after[row], "expected"),
-                names[0]: _format_answer(before[row], "answer"),
-            }
-            if len(models) > 1:
-                cells[names[-1]] = _format_answer(after[row], "answer")
-                cells["change"] = _describe_change(after[row], changes[row])
-            shown[task].append(cells)
-    return {task: shown[task] for task in sorted(shown, key=lambda task: "choices" in new[task][0]) if shown[task]}
-
-
-def format_answers(answers: Mapping[str, Sequence[Mapping[str, str]]]) -> list[str]:
-    """Formats the first few answers for a terminal, from the first task that has any."""
-    for task, rows in answers.items():
-        lines = [f"\nanswers to {task}, mistakes and large changes first:"]
-        for row in rows[:_PRINTED_ROWS]:
-            lines += ["", *align_columns([[key, _shorten(text)] for key, text in row.items() if text])]
-        return [*lines, ""]
-    return []
-
-
-def _shorten(text: str) -> str:
-    line = " ".join(text.split())
-    return line if len(line) <= _LINE_CHARS else f"{line[:_LINE_CHARS]}…"
-
-
-def _rank_answer(line: RowResult, change: float) -> tuple[bool, float, float]:
-    return line.get("correct", line.get("exact_match", line.get("wins", False))), -abs(change), _get_score(line)
-
-
-def _get_score(line: RowResult) -> float:
-    """Returns how good a row's result is. Higher is better."""
-    scores = (line.get("reward"), line.get("chrf"), line.get("correct"), line.get("wins"))
-    return next((float(score) for score in scores if score is not None), -line.get("nats", 0.0))
-
-
-def _describe_change(line: RowResult, change: float) -> str:
-    if "reward" in line:
-        return f"reward {change:+.4g}"
-    if "wins" in line:
-        return {1.0: "judged better", -1.0: "judged worse"}.get(change, "no winner")
-    if "chrf" in line:
-        return f"chrF {change:+.4g}"
-    if "correct" in line:
-        if not change:
-            return "still wrong"
-        return "now correct" if change > 0 else "now wrong"
-    return f"summed loss {-change:+.4g} nats"
-
-
-def _format_answer(line: RowResult, key: Literal["expected", "answer"]) -> str:
-    value = line.get(key, "")
-    if key == "answer" and value == line.get("text") and TRUNCATED in line.get("notes", ()):
-        return f"{value} …"
-    return line["choices"][value] if "choices" in line and isinstance(value, int) else str(value)

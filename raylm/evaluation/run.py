@@ -32,17 +32,9 @@ from raylm.evaluation.generative import check_patterns
 from raylm.evaluation.jobs import Job, add_digests, check_jobs, read_dataset_jobs, read_task_jobs
 from raylm.evaluation.judge import Judge
 from raylm.evaluation.measure import Measurement
+from raylm.evaluation.mistakes import collect_answers, format_answers
 from raylm.evaluation.page import add_evaluation_to_run, write_evaluation_report
-from raylm.evaluation.report import (
-    TaskResult,
-    Unused,
-    check_results,
-    collect_answers,
-    find_unused,
-    format_answers,
-    format_results,
-    summarize_results,
-)
+from raylm.evaluation.report import TaskResult, Unused, check_results, find_unused, format_results, summarize_results
 from raylm.evaluation.results import Results, label_folders, name_folder, read_results, write_results
 from raylm.evaluation.settings import add_exported_system, add_run_defaults, choose_output
 from raylm.evaluation.statistics import check_metrics
@@ -50,6 +42,7 @@ from raylm.evaluation.tasks import load_tasks
 from raylm.evaluation.verdicts import Check, Verdict
 from raylm.inference.backends.client import strip_url_secrets
 from raylm.inference.launch import count_local_cpus
+from raylm.reports.answers import TaskAnswers
 from raylm.runs.outputs import stage_output
 from raylm.runs.resolve import resolve_models
 from raylm.storage.filesystem import as_data_error, format_path
@@ -70,7 +63,7 @@ class EvaluationResult(ReadableResult):
         results: One for each task and metric.
         folders: Model -> folder with a file for each task.
         report: Path or URI of the HTML report.
-        completions: Task -> completions or choices of the models side by side, mistakes and large changes first.
+        answers: Task -> its 100 worst answers, its number of mistakes, and a `breakdown` by label or JSON field.
         unused: Task -> model -> rows without a result.
         check: Whether the new model is not worse, as for `--fail-if worse`.
         near_duplicates: The rows that nearly repeat a training row of a run, and the results without them.
@@ -83,7 +76,7 @@ class EvaluationResult(ReadableResult):
     results: list[TaskResult]
     folders: dict[str, str]
     report: str
-    completions: dict[str, list[dict[str, str]]]
+    answers: dict[str, TaskAnswers]
     unused: Unused
     check: Check
     near_duplicates: DuplicateReport
@@ -117,7 +110,7 @@ class EvaluationResult(ReadableResult):
         notes = self.near_duplicates.format_notes(with_examples=True)
         notes = [shorten_paths(note) for note in notes]
         paths = [f"results: {' '.join(self.folders.values())}", f"report: {self.report}"]
-        return "\n".join([table, *notes, *format_answers(self.completions), *map(shorten_paths, paths)])
+        return "\n".join([table, *notes, *format_answers(self.answers), *map(shorten_paths, paths)])
 
 
 def run_evaluation(explicit: EvaluateConfig) -> EvaluationResult:
@@ -170,7 +163,7 @@ def run_evaluation(explicit: EvaluateConfig) -> EvaluationResult:
     if new_model := plans[-1].model:
         shown = [*comparison.results, *comparison.near_duplicates.labeled_results]
         files = [source.path for source in config.data]
-        add_evaluation_to_run(explicit, new_model, shown, comparison.completions, parse_path(comparison.report), files)
+        add_evaluation_to_run(explicit, new_model, shown, comparison.answers, parse_path(comparison.report), files)
     return comparison
 
 
@@ -201,14 +194,16 @@ def compare_folders(
     folders = label_folders(paths)
     models = {name: read_results(folder, tasks) for name, folder in folders.items()}
     near_duplicates = read_near_duplicates(folders, models) if uses_near_duplicates else {}
-    results = summarize_results(models, metrics, collect_trained_ids(near_duplicates))
+    trained_ids = collect_trained_ids(near_duplicates)
+    results = summarize_results(models, metrics, trained_ids)
     check_metrics(metrics, {result.metric for result in results})
     duplicates = summarize_without_duplicates(near_duplicates, models, results, metrics)
-    report = write_evaluation_report(paths[-1].parent, results, models, duplicates)
+    answers = collect_answers(models, results, trained_ids)
+    report = write_evaluation_report(paths[-1].parent, results, models, answers, duplicates)
     locations = {name: to_location(folder) for name, folder in folders.items()}
     unused = find_unused(models)
     check = check_results(results, unused)
-    return EvaluationResult(results, locations, to_location(report), collect_answers(models), unused, check, duplicates)
+    return EvaluationResult(results, locations, to_location(report), answers, unused, check, duplicates)
 
 
 def _save_results(

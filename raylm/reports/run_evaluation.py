@@ -9,16 +9,8 @@ from pydantic import AliasPath, BaseModel, Field, ValidationError
 from raylm.config.load import read_yaml
 from raylm.config.objective import OBJECTIVES, PAIRS, SUPERVISED
 from raylm.errors import ConfigError
+from raylm.reports.answers import TaskAnswers
 from raylm.runs.run_dir import CONFIG_FILE, EVAL_SUMMARY_FILE, HELD_OUT_FILE, RunDir
-
-
-@dataclass(frozen=True, slots=True)
-class ShownAnswers:
-    """The answers to a question. `texts` is keyed by column heading, such as a model's name or `expected`."""
-
-    question: str
-    texts: dict[str, str]
-    change: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,7 +29,7 @@ class RunEvaluation(BaseModel):
 
     step: int
     verdicts: list[ShownVerdict]
-    answers: list[ShownAnswers]
+    answers: dict[str, TaskAnswers]
     report: str
     """The full report's folder, relative to the run so that both can move together. Empty if either is in a bucket."""
 

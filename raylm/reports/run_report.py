@@ -20,12 +20,13 @@ from raylm.config.train import TrainConfig
 from raylm.data.tokenization.table import ROW_ORIGIN
 from raylm.errors import CheckpointError, ConfigError, RunDirError
 from raylm.models.files.export_record import read_record
+from raylm.reports.answers import ShownAnswers, ShownText
 from raylm.reports.curves import build_panels, read_series
 from raylm.reports.explain import extract_prompt_text
 from raylm.reports.listing import summarize_run
 from raylm.reports.overview import LAST_PHASES, read_overview
 from raylm.reports.pages.render import render, write_report
-from raylm.reports.run_evaluation import RunEvaluation, ShownAnswers, read_run_evaluation
+from raylm.reports.run_evaluation import RunEvaluation, read_run_evaluation
 from raylm.runs.attempts import read_attempts
 from raylm.runs.checkpoints.layout import list_checkpoints, read_meta, select_best_checkpoint
 from raylm.runs.environment import read_hosts
@@ -217,9 +218,9 @@ def _read_rollouts(run: RunDir) -> list[ShownAnswers]:
         for group in list(groups.values())[:4]:
             scored = [row for row in group if not math.isnan(row["reward"])] or group
             by_reward = sorted(scored, key=lambda row: row["reward"])
-            completions = {
-                f"{rank} in step {row['step'] + 1}, reward {row['reward']:.4g}": row["text"]
+            completions = [
+                ShownText(f"{rank} in step {row['step'] + 1}", [(row["text"], False)], [f"reward {row['reward']:.4g}"])
                 for rank, row in (("best", by_reward[-1]), ("worst", by_reward[0]))
-            }
+            ]
             samples.append(ShownAnswers(extract_prompt_text(group[0]["prompt"]), completions))
     return samples

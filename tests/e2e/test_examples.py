@@ -14,6 +14,7 @@ from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError
 from raylm.models.vocabulary import NEW_TOKENS_KEY
+from raylm.reports.answers import ShownAnswers, ShownText
 from raylm.training.data.steps import warn_about_run_length
 from raylm.training.preflight import check_run
 from tests.support.tiny_model import build_tiny_model
@@ -119,13 +120,14 @@ def test_the_quickstart_tells_right_from_wrong(question: str, answer: str, expec
 
 
 def test_the_quickstart_marks_each_answer_that_it_shows(capsys: pytest.CaptureFixture[str]) -> None:
-    answers = {
-        file.stem: [{**row, "base": "[/no] idea", "tuned": row["answer"]} for row in json.loads(file.read_text())]
-        for file in (IDENTITY, GENERAL)
-    }
-    answers[GENERAL.stem] = [{key: row[key] for key in row if key != "words"} for row in answers[GENERAL.stem]]
-    answers[GENERAL.stem][-1]["tuned"] = "A week is 52 weeks."
-    print_answers(answers)
+    def answer(question: str, tuned: str) -> ShownAnswers:
+        texts = {"expected": "", "tuned": tuned, "base": "[/no] idea"}
+        return ShownAnswers(question, [ShownText(heading, [(text, False)]) for heading, text in texts.items()])
+
+    identity = [answer(row["question"], row["answer"]) for row in json.loads(IDENTITY.read_text())]
+    general = [answer(row["question"], row["answer"]) for row in json.loads(GENERAL.read_text())]
+    general[0] = answer("What is the capital of France?", "Lyon.")
+    print_answers(identity, general)
     output = capsys.readouterr().out
     assert re.findall("[✓✗]", output) == ["✗", "✓", "✗", "✗"]
     assert "Right general answers: 0 → 9 of 10" in output

@@ -81,7 +81,7 @@ def test_servers_and_the_judge_see_each_rows_image(settings: dict[str, Any], scr
     settings |= {"model": f"{script.url}#new", "against": f"{script.url}#old", "judge": f"{script.url}#judge"}
     result = raylm.evaluate({**settings, "metrics": ["exact_match", "win_rate"]})
     assert {each.metric: each.gained for each in result.results} == {"exact_match": [0, 1], "win_rate": [0, 1]}
-    shown = {row["question"] for rows in result.completions.values() for row in rows}
+    shown = {row.question for answers in result.answers.values() for row in answers.rows}
     assert shown == {f"user: [image 0.png] {QUESTION}", f"user: [image 1.png] {QUESTION}"}
 
 

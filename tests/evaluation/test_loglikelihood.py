@@ -16,7 +16,8 @@ from raylm.config.load import load_config
 from raylm.data.tokenization.table import TokenSequence
 from raylm.errors import ModelError
 from raylm.evaluation.local_scorer import LocalScorer
-from raylm.evaluation.report import collect_answers
+from raylm.evaluation.mistakes import collect_answers
+from raylm.evaluation.report import summarize_results
 from raylm.evaluation.tasks import Question
 from tests.support.families import build_family
 
@@ -68,8 +69,10 @@ def test_a_lone_choice_is_not_shown_as_the_answer_of_a_model_that_missed_it(tiny
     question = Question(0, ("who are you?",), (" the answer",), ("the answer",), 0)
     lines = _scorer(tiny_model_dir).score_questions(TASK, [question])
     assert not lines[0]["correct"]
-    [shown] = collect_answers({"model": {"task": lines}})["task"]
-    assert shown["expected"] == "the answer" != shown["model"]
+    models = {"model": {"task": lines}}
+    [shown] = collect_answers(models, summarize_results(models), {})["task"].rows
+    expected, answer = shown.texts
+    assert expected.text == "the answer" != answer.text
 
 
 def test_a_model_that_cannot_pack_scores_each_choice_alone(tmp_path: Path) -> None:

@@ -18,6 +18,7 @@ from raylm.evaluation.statistics import Estimate
 from raylm.evaluation.verdicts import Verdict
 from raylm.models.files.export_record import RECORD_FILE, ExportRecord
 from raylm.models.resolved import Ancestor, ResolvedModel
+from raylm.reports.answers import Breakdown, PartAccuracy, ShownAnswers, ShownText, TaskAnswers
 from raylm.reports.run_report import write_run_report
 from raylm.runs.events import read_start_time
 from raylm.runs.run_dir import RunDir
@@ -62,7 +63,7 @@ def test_the_command_in_a_report_adds_answers_to_it(
     assert f"{command} data=FILE" in Page(report.read_text()).text
 
 
-ANSWERS = {"task": [{"question": "Why?", "run": "Because."}]}
+ANSWERS = {"task": TaskAnswers([ShownAnswers("Why?", [ShownText("run", [("Because.", False)])])], num_rows=1)}
 
 
 def describe_export(run: Path) -> ResolvedModel:
@@ -70,7 +71,7 @@ def describe_export(run: Path) -> ResolvedModel:
     return ResolvedModel("run", str(run / "export"), run=str(run), step=1, ancestors=(ancestor,))
 
 
-def add_answers_to_run(config: EvaluateConfig, model: ResolvedModel, answers: dict[str, list[dict[str, str]]]) -> None:
+def add_answers_to_run(config: EvaluateConfig, model: ResolvedModel, answers: dict[str, TaskAnswers]) -> None:
     add_evaluation_to_run(config, model, [], answers, Path("evals/report/report.html"))
 
 
@@ -141,6 +142,17 @@ def test_an_evaluation_without_answers_replaces_only_another_steps_answers(tmp_p
     add_answers_to_run(config, replace(model, step=2), {})
     assert "Because." not in report.read_text()
     assert "metrics=exact_match" in report.read_text()
+
+
+def test_a_runs_page_has_the_breakdown_and_counts_all_mistakes(tmp_path: Path) -> None:
+    run = write_run(tmp_path / "run", [1])
+    breakdown = Breakdown("label", [PartAccuracy("fee", 40, {"run": 0.25}, {"refund": 30})])
+    answers = TaskAnswers(ANSWERS["task"].rows * 40, num_rows=40, num_wrong=30, breakdown=breakdown)
+    add_answers_to_run(EvaluateConfig(model="run"), describe_export(run), {"task": answers})
+    page = Page(TestClient(create_app(UiConfig(folder=str(tmp_path)))).get("/views/details?name=run").text)
+    assert page.rows()["fee"] == ["40", "25.0%", "refund (30)"]
+    assert "task: 30 mistakes in 40 answers" in page.text
+    assert page.text.count("Because.") == 10
 
 
 def test_private_rows_stay_out_of_another_users_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

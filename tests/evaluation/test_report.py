@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from raylm.errors import DataError
-from raylm.evaluation.report import collect_answers, find_unused, format_results, summarize_results
+from raylm.evaluation.report import find_unused, format_results, summarize_results
 from raylm.evaluation.results import read_results
 
 Line = dict[str, Any]
@@ -81,13 +81,3 @@ def test_other_questions_cannot_be_compared() -> None:
         summarize_results({"old": {"a": _choices(3)}, "new": {"a": other}})
     with pytest.raises(DataError, match="old and new: have no task in common"):
         summarize_results({"old": {"a": _choices(3)}, "new": {"b": _choices(3)}})
-
-
-def test_wrong_answers_come_first() -> None:
-    def answer(*scores: float) -> dict[str, list[Line]]:
-        lines = [{"answer": "a", "chrf": score, "exact_match": score == 100} for score in scores]
-        return {"task": [{"id": row, "question": str(row), **line} for row, line in enumerate(lines)]}
-
-    new = answer(100, 80, 100, 20)
-    assert [row["question"] for row in collect_answers({"new": new})["task"]] == list("3102")
-    assert [row["question"] for row in collect_answers({"old": answer(9, 9, 0, 9), "new": new})["task"]] == list("1320")

@@ -93,7 +93,7 @@ def test_two_models_are_compared_and_a_killed_evaluation_resumes(
     ]
     assert "%" in row
     page = Path(whole.report).read_text()
-    assert page.count("now wrong") == len(result.lost)
+    assert f"mine: {round(150 * (1 - accuracies['other-llama']))} mistakes in 150 answers" in page
 
 
 @pytest.mark.slow

@@ -96,7 +96,8 @@ def test_a_function_scores_the_completions_of_two_models(
     assert len(Server.requests) == 4 * (1 + 20), "another model may answer at the address now"
     (one,) = result.results
     assert {name: score.value for name, score in one.scores.items()} == {"echo": 0.95, "shout": 0.0}
-    assert [row["change"] for row in result.completions["rows"]] == ["reward -1"] * 19 + ["reward +0"]
+    grades = [text.grades for row in result.answers["rows"].rows for text in row.texts[-2:]]
+    assert grades == [["reward 0"], ["reward 1"]] * 19 + [["reward 0"], ["reward 0"]]
     assert "secret-key" not in Path(result.report).read_text()
     assert main([*arguments, *overrides, "--fail-if", "worse"]) == 3
 

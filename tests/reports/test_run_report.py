@@ -157,7 +157,7 @@ def test_a_report_of_online_training_has_rewards_and_rollouts(tmp_path: Path) ->
     feather.write_feather(pa.Table.from_pylist(rows), tmp_path / "rollouts/batch-000000.feather")
     page = Page(write_run_report(tmp_path).read_text())
     assert page.rows()["training reward, step 2"] == ["0.5"]
-    assert "Say yes. best in step 1, reward 1Yes. worst in step 1, reward 0No." in read_words(page)
+    assert "Say yes. best in step 1 reward 1 Yes. worst in step 1 reward 0 No." in read_words(page)
 
 
 def test_the_report_of_another_program_is_not_replaced(tmp_path: Path) -> None:

@@ -247,9 +247,7 @@ def test_an_evaluation_shows_verdicts_and_completions(client: TestClient, folder
     assert "tickets loss 1 better" in show(client, "runs").rows()[report][0]
     page = show(client, "evaluation", name=report)
     assert page.tables[0][1][0].startswith("better (p")
-    assert f"{NASTY} expectedyes basebase says tunedtuned says change: summed loss -1 nats" in " ".join(
-        page.text.split()
-    )
+    assert f"{NASTY} expected yes tuned loss 1 tuned says base loss 2 base says" in " ".join(page.text.split())
     assert page.text.strip() in Page(Path(result.report).read_text()).text
     example = DuplicateExample("a.csv: line 2", NASTY, "a.csv: line 9", "my order")
     store_duplicates(folders["tuned"], "tickets", NearDuplicates(30, [0, 1], [example]))
