@@ -14,7 +14,7 @@ _Outcomes = dict[str, list[str | None]]
 """Label or field -> a model's mistake on each row that has it, or None where it was right."""
 
 _MAX_DEPTH = 4
-_MAX_ANSWER_CHARS = 50
+_MAX_ANSWER_CHARS = 64
 
 
 def build_breakdown(models: _Lines) -> Breakdown | None:
@@ -42,19 +42,20 @@ def build_breakdown(models: _Lines) -> Breakdown | None:
 
 
 def _grade_labels(lines: Sequence[RowResult]) -> _Outcomes:
-    spellings = {str(normalize_answer(line["label"])): line["label"] for line in lines}
     outcomes: _Outcomes = defaultdict(list)
     for line in lines:
-        answer = " ".join(str(line["answer"] or "no answer").split()).removesuffix(".")
-        if line.get("exact_match") or line.get("correct"):
-            mistake = None
-        elif _is_cut_off(line):
-            mistake = "cut off"
-        else:
-            shortened = answer if len(answer) <= _MAX_ANSWER_CHARS else f"{answer[:_MAX_ANSWER_CHARS]}…"
-            mistake = spellings.get(str(normalize_answer(answer)), shortened)
-        outcomes[line["label"]].append(mistake)
+        is_right = line.get("exact_match") or line.get("correct")
+        outcomes[line["label"]].append(None if is_right else _name_confusion(line))
     return outcomes
+
+
+def _name_confusion(line: RowResult) -> str:
+    if _is_cut_off(line):
+        return "cut off"
+    if line["predicted_label"] == line["label"]:
+        return "extra text"
+    answer = line["predicted_label"] or " ".join(str(line["answer"] or "no answer").split())
+    return answer if len(answer) <= _MAX_ANSWER_CHARS else f"{answer[:_MAX_ANSWER_CHARS]}…"
 
 
 def _grade_fields(

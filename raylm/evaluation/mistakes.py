@@ -6,7 +6,7 @@ from typing import Literal
 from raylm.evaluation.breakdown import build_breakdown
 from raylm.evaluation.differences import mark_differences, shorten_spans
 from raylm.evaluation.report import TaskResult
-from raylm.evaluation.results import Results, RowResult
+from raylm.evaluation.results import Results, RowResult, is_counted
 from raylm.evaluation.truncation import TRUNCATED
 from raylm.reports.answers import ShownAnswers, ShownText, TaskAnswers
 from raylm.utils.formatting import align_columns, format_count
@@ -61,7 +61,7 @@ def format_answers(answers: Mapping[str, TaskAnswers]) -> list[str]:
 
 
 def _has_answer(line: RowResult) -> bool:
-    return "answer" in line and "error" not in line
+    return "answer" in line and is_counted(line)
 
 
 def _collect_task(models: Mapping[str, Sequence[RowResult]], metrics: Collection[str]) -> TaskAnswers:

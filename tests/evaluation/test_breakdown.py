@@ -12,17 +12,28 @@ def grade(expected: str, answer: str | None, **more: Any) -> Any:
 
 
 def test_labels_are_listed_worst_first_with_their_confusions() -> None:
-    labels = ["Refund"] * 2 + ["Fee"] * 7 + ["Lost"]
-    answers = ["Refund", "Fee", "Fee", "Lost", "refund", "REFUND.", "x" * 60, None, "F", "Lost"]
-    new = [grade(label, answer, label=label) for label, answer in zip(labels, answers, strict=True)]
-    new[8]["unknown"] = ["exact_match"]
-    old = [grade(label, "Fee", label=label) for label in labels]
+    def classify(label: str, answer: str | None, predicted: str | None, **more: Any) -> Any:
+        return grade(label, answer, label=label, predicted_label=predicted, **more)
+
+    new = [
+        classify("Lost", "Lost", "Lost"),
+        classify("Refund", "Refund", "Refund"),
+        classify("Refund", "It's a refund", "Refund"),
+        classify("Fee", "Fee", "Fee"),
+        classify("Fee", "Lost", "Lost"),
+        classify("Fee", "refund", "Refund"),
+        classify("Fee", "REFUND.", "Refund"),
+        classify("Fee", "x" * 70, None),
+        classify("Fee", None, None),
+        classify("Fee", "F", None, unknown=["exact_match"]),
+    ]
+    old = [classify(line["label"], "Fee", "Fee") for line in new]
     breakdown = build_breakdown({"old": old, "new": new})
     assert breakdown is not None
     assert breakdown.table == [
         ["label", "rows", "old", "new", "most common mistakes"],
-        ["Fee", "7", "100.0%", "14.3%", f"Refund (2), Lost (1), {'x' * 50}… (1), …"],
-        ["Refund", "2", "0.0%", "50.0%", "Fee (1)"],
+        ["Fee", "7", "100.0%", "14.3%", f"Refund (2), Lost (1), {'x' * 64}… (1), …"],
+        ["Refund", "2", "0.0%", "50.0%", "extra text (1)"],
         ["Lost", "1", "0.0%", "100.0%", ""],
     ]
     assert list(breakdown.parts[0].mistakes)[3:] == ["no answer", "cut off"]

@@ -22,7 +22,7 @@ def number(*lines: dict[str, Any]) -> list[Any]:
 
 
 def matched(chrf: float, **more: Any) -> dict[str, Any]:
-    return {"chrf": chrf, "exact_match": chrf == 100, **more}
+    return {"chrf": chrf, "exact_match": chrf == 100, "predicted_label": None, **more}
 
 
 def collect(metrics: list[str], **lines: list[Any]) -> TaskAnswers:
@@ -67,8 +67,8 @@ def test_the_worst_mistakes_come_first_and_a_cut_off_answer_is_not_one() -> None
         (
             "reward",
             [{"reward": 0}, {"reward": 9}],
-            [{"reward": 1, "unknown": ["reward"]}, {"reward": 0.5}],
-            ["q1: reward 0.5 | reward 9", "q0: unknown | reward 0"],
+            [{"reward": 0.5}, {"error": "it raised.", "error_kind": "failed", "unknown": ["reward"]}],
+            ["q1: unknown | reward 9", "q0: reward 0.5 | reward 0"],
         ),
         (
             "win_rate",
