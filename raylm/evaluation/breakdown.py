@@ -76,15 +76,15 @@ def _grade_fields(
 
 
 def _list_parts(models: Mapping[str, _Outcomes], invented: Mapping[str, int]) -> list[PartAccuracy]:
-    """Returns the labels or fields, worst first. `invented` counts the rows that have a field only in their answer."""
-    *_, new_model = models
+    """Returns the labels or fields by their mistakes per row. `invented` counts the answers that added a field."""
+    *_, new = models.values()
     parts = []
-    for name, outcomes in models[new_model].items():
+    for name, outcomes in new.items():
         accuracy = {model: each[name].count(None) / len(outcomes) for model, each in models.items()}
         mistakes = Counter(mistake for mistake in outcomes if mistake is not None)
         mistakes += Counter({"invented": invented.get(name, 0)})
         parts.append(PartAccuracy(name, len(outcomes), accuracy, dict(mistakes.most_common())))
-    return sorted(parts, key=lambda part: (part.accuracy[new_model], -sum(part.mistakes.values()), part.name))
+    return sorted(parts, key=lambda part: (-sum(part.mistakes.values()) / part.num_rows, -part.num_rows, part.name))
 
 
 def _is_cut_off(line: RowResult) -> bool:

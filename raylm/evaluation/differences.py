@@ -28,7 +28,7 @@ def mark_differences(expected: str, answer: str) -> tuple[Spans, Spans]:
     start = max(0, num_equal - _MAX_TOKENS // 2)
     end = start + _MAX_TOKENS
     matcher = SequenceMatcher(str.isspace, keys[0][start:end], keys[1][start:end])
-    if matcher.ratio() < _MIN_SIMILARITY:
+    if not is_json and matcher.ratio() < _MIN_SIMILARITY:
         return [(expected, False)], [(answer, False)]
     changes = [opcode for opcode in matcher.get_opcodes() if opcode[0] != "equal"]
     expected_ranges = [(start + first, start + last) for _, first, last, _, _ in changes]

@@ -8,6 +8,9 @@ from raylm.utils.formatting import format_count
 Spans = list[tuple[str, bool]]
 """A text in pieces, each with whether it's highlighted as a difference."""
 
+_MAX_LISTED = {"label": 3, "field": 5}
+"""A field can only be wrong in five ways, so they're all listed."""
+
 
 @dataclass(frozen=True, slots=True)
 class ShownText:
@@ -66,14 +69,16 @@ class Breakdown:
         rows = [[self.kind, "rows", *self.parts[0].accuracy, "most common mistakes"]]
         for part in self.parts:
             shares = [f"{share:.1%}" for share in part.accuracy.values()]
-            rows.append([part.name, f"{part.num_rows:,}", *shares, _format_most_common(part.mistakes)])
+            mistakes = _format_most_common(part.mistakes, _MAX_LISTED[self.kind])
+            rows.append([part.name, f"{part.num_rows:,}", *shares, mistakes])
         return rows
 
     @property
     def notes(self) -> list[str]:
         """What the table can't say about JSON answers."""
         shares = ", ".join(f"{model} {share:.1%}" for model, share in self.parsed.items())
-        notes = {"valid JSON objects": shares, "fields that no reference has": _format_most_common(self.invented)}
+        invented = _format_most_common(self.invented, _MAX_LISTED["field"])
+        notes = {"valid JSON objects": shares, "fields that no reference has": invented}
         return [f"{subject}: {text}" for subject, text in notes.items() if text]
 
 
@@ -98,10 +103,10 @@ class TaskAnswers:
         answers = format_count(self.num_rows, "answer")
         if self.num_wrong is None:
             return answers
-        unknown = f" ({self.num_unknown:,} unknown)" if self.num_unknown else ""
-        return f"{format_count(self.num_wrong, 'mistake')} in {answers}{unknown}"
+        unknown = f" and {self.num_unknown:,} unknown" if self.num_unknown else ""
+        return f"{format_count(self.num_wrong, 'mistake')}{unknown} in {answers}"
 
 
-def _format_most_common(counts: dict[str, int]) -> str:
+def _format_most_common(counts: dict[str, int], limit: int) -> str:
     texts = [f"{name} ({count:,})" for name, count in counts.items()]
-    return ", ".join(texts if len(texts) <= 3 else [*texts[:3], "…"])
+    return ", ".join(texts if len(texts) <= limit else [*texts[:limit], "…"])

@@ -52,9 +52,9 @@ def test_json_fields_can_be_wrong_missing_or_invented() -> None:
     breakdown = build_breakdown({"old": [grade(line["expected"], "Sorry") for line in new], "new": new})
     assert breakdown is not None
     assert breakdown.table[1:] == [
+        ["city", "2", "0.0%", "50.0%", "invalid JSON (1), invented (1)"],
         ["tags", "3", "0.0%", "33.3%", "missing (1), cut off (1)"],
         ["when.day", "3", "0.0%", "33.3%", "wrong value (1), cut off (1)"],
-        ["city", "2", "0.0%", "50.0%", "invalid JSON (1), invented (1)"],
         ["when.hour", "3", "0.0%", "66.7%", "cut off (1)"],
     ]
     assert breakdown.notes == ["valid JSON objects: old 0.0%, new 60.0%", "fields that no reference has: \\ud83d (1)"]

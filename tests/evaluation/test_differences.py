@@ -33,7 +33,7 @@ def test_a_late_difference_in_a_huge_text_is_found_quickly() -> None:
     same = " ".join(f"w{number}" for number in range(20_000))
     start = time.process_time()
     expected, answer = bracket(f"{same} left {same}", f"{same} right {same.replace(' ', ',')}")
-    assert time.process_time() - start < 5  # without a limit, this takes minutes
+    assert time.process_time() - start < 5
     assert "w19999 <left> w0< >w1" in expected
     assert "w19999 <right> w0<,>w1" in answer
     assert answer.endswith("w19998,w19999")

@@ -50,7 +50,7 @@ def test_the_worst_mistakes_come_first_and_a_cut_off_answer_is_not_one() -> None
         "q2: unknown, cut off | wrong",
         "q0: right | wrong",
     ]
-    assert answers.summary == "3 mistakes in 5 answers (1 unknown)"
+    assert answers.summary == "3 mistakes and 1 unknown in 5 answers"
     assert [text.heading for text in answers.rows[0].texts] == ["expected", "new", "old"]
     assert list_grades(collect(["exact_match"], new=new))[::4] == ["q3: wrong", "q0: right"]
 
