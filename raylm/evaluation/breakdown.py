@@ -98,7 +98,7 @@ def _read_fields(text: str | int | None) -> dict[str, object] | None:
 
 
 def _flatten(values: dict[str, object], parents: tuple[str, ...] = ()) -> dict[str, object]:
-    fields = {}
+    fields: dict[str, object] = {}
     for key, value in values.items():
         path = (*parents, escape_surrogates(key))
         if isinstance(value, dict) and value and len(path) < _MAX_DEPTH:

@@ -55,7 +55,7 @@ def test_the_command_in_a_report_adds_answers_to_it(
     assert "held-out: loss" in Page(report.read_text()).text
 
     train(settings, ["resume=auto", f"max_steps={step + 1}"])
-    assert f"Answers at step {step}," in report.read_text()
+    assert f"Answers at step {step}<" in report.read_text()
     assert command in Page(report.read_text()).text
     assert f"exported at step {step + 1} hasn't been evaluated" in Page(report.read_text()).text
 
