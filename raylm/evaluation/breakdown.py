@@ -52,9 +52,9 @@ def _grade_labels(lines: Sequence[RowResult]) -> _Outcomes:
 def _name_confusion(line: RowResult) -> str:
     if _is_cut_off(line):
         return "cut off"
-    if line["predicted_label"] == line["label"]:
+    if line["label"] in line["named_labels"]:
         return "extra text"
-    answer = line["predicted_label"] or " ".join(str(line["answer"] or "no answer").split())
+    answer = line["named_labels"][-1] or " ".join(str(line["answer"] or "no answer").split())
     return answer if len(answer) <= _MAX_ANSWER_CHARS else f"{answer[:_MAX_ANSWER_CHARS]}…"
 
 

@@ -22,6 +22,7 @@ from raylm.storage.filesystem import format_path
 from raylm.storage.remote_path import AnyPath, retry, write_file
 
 DUPLICATES_FILE = "near-duplicates.json"
+WITHOUT_DUPLICATES = " without near duplicates"
 
 DuplicatesByTask = dict[str, dict[str, NearDuplicates]]
 
@@ -43,7 +44,7 @@ class DuplicateReport:
     @property
     def labeled_results(self) -> list[TaskResult]:
         """`results` with names that distinguish them from the results on all rows."""
-        return [replace(result, task=f"{result.task} without near duplicates") for result in self.results]
+        return [replace(result, task=result.task + WITHOUT_DUPLICATES) for result in self.results]
 
     @property
     def examples(self) -> dict[str, list[DuplicateExample]]:

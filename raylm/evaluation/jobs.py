@@ -41,6 +41,7 @@ from raylm.evaluation.tasks import (
 )
 from raylm.models.tokenizer import load_tokenizer
 from raylm.runs.resolve import resolve_models
+from raylm.storage.absolute_paths import make_path_absolute
 from raylm.storage.filesystem import format_path
 from raylm.utils.keys import compute_key
 
@@ -105,6 +106,15 @@ class Job:
             return ANSWER_METRICS if self.source_rows else ["accuracy"]
         losses = [name for name, metric in METRICS.items() if metric.value == "nats"]
         return ["accuracy", *losses] if self.task or self.has_pairs else losses
+
+    @property
+    def source(self) -> str:
+        """A digest of where its rows and rewards come from, which tells it apart from other jobs with its name."""
+        paths = [
+            *(file.path for file in self.files),
+            *(reward.path for reward in (self.task.rewards if self.task else ())),
+        ]
+        return compute_key([make_path_absolute(path) for path in paths])
 
     def compute_scoring_key(self, config: EvaluateConfig) -> str:
         """Returns a digest of what the rows' log-likelihoods depend on, apart from the model."""

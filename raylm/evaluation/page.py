@@ -5,13 +5,14 @@ import os
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
+from types import MappingProxyType
 
 from pydantic import TypeAdapter, ValidationError
 
 from raylm.config.evaluation import EvaluateConfig
 from raylm.data.duplicates.search import DuplicateExample
 from raylm.errors import DataError
-from raylm.evaluation.duplicates import DuplicateReport
+from raylm.evaluation.duplicates import WITHOUT_DUPLICATES, DuplicateReport
 from raylm.evaluation.report import TaskResult, build_results_table, find_unused, format_metric, format_notes
 from raylm.evaluation.results import Results, name_folder
 from raylm.models.resolved import ResolvedModel
@@ -95,12 +96,16 @@ def add_evaluation_to_run(
     answers: Mapping[str, TaskAnswers],
     report: AnyPath,
     files: Sequence[str] = (),
+    sources: Mapping[str, str] = MappingProxyType({}),
 ) -> None:
     """Saves the verdicts and each task's first answers in the run, if they compare it with its base model.
 
     A bucket or another user's folder only gets the verdicts on the run's own validation set. A stranger's run could
-    name any of the user's files, so rows only go to a bucket if the evaluated `files` are its held-out rows. A
+    name any of the user's files, so rows only go to a bucket if the evaluated files are its held-out rows. A
     read-only or damaged run only warns.
+
+    Args:
+        sources: Task -> `Job.source`.
     """
     if not (model.run and model.step and _is_before_and_after(explicit, model)):
         return
@@ -115,7 +120,7 @@ def add_evaluation_to_run(
         is_own_folder = isinstance(run, Path) and run.stat().st_uid == os.geteuid()
         evaluation = RunEvaluation(
             step=model.step,
-            verdicts=_list_verdicts(results),
+            verdicts=_list_verdicts(results, sources),
             answers=first_answers if is_own_folder or has_the_rows else {},
             report=link,
         )
@@ -126,13 +131,14 @@ def add_evaluation_to_run(
         logger.warning("The results couldn't be added to the run's own report: %s", error)
 
 
-def _list_verdicts(results: Sequence[TaskResult]) -> list[ShownVerdict]:
+def _list_verdicts(results: Sequence[TaskResult], sources: Mapping[str, str]) -> list[ShownVerdict]:
     tasks_with_loss = {result.task for result in results if result.metric == "loss"}
     verdicts = []
     for result in results:
         if result.verdict and (result.metric != "perplexity" or result.task not in tasks_with_loss):
             change = " → ".join(format_metric(result.metric, score.value) for score in result.scores.values())
-            verdicts.append(ShownVerdict(result.task, result.metric, result.rows, change, result.verdict))
+            source = sources.get(result.task.removesuffix(WITHOUT_DUPLICATES), "")
+            verdicts.append(ShownVerdict(result.task, result.metric, result.rows, change, result.verdict, source))
     return verdicts
 
 

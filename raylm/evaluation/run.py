@@ -90,7 +90,7 @@ class EvaluationResult(ReadableResult):
             return "worse" if self.check.outcome == "fails" else "cannot tell"
         verdicts = {result.verdict for result in self.results}
         order: tuple[Verdict, ...] = ("may be guessing", "better", "worse", "cannot tell", "within noise")
-        verdict = next((verdict for verdict in order if verdict in verdicts), "cannot tell")
+        verdict: Verdict = next((each for each in order if each in verdicts), "cannot tell")
         return "cannot tell" if verdict == "better" and any(result.tied for result in self.results) else verdict
 
     @property
@@ -166,7 +166,10 @@ def run_evaluation(explicit: EvaluateConfig) -> EvaluationResult:
     if new_model := plans[-1].model:
         shown = [*comparison.results, *comparison.near_duplicates.labeled_results]
         files = [source.path for source in config.data]
-        add_evaluation_to_run(explicit, new_model, shown, comparison.answers, parse_path(comparison.report), files)
+        sources = {job.name: job.source for job in jobs}
+        add_evaluation_to_run(
+            explicit, new_model, shown, comparison.answers, parse_path(comparison.report), files, sources
+        )
     return comparison
 
 

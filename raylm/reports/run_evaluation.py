@@ -17,13 +17,17 @@ _URGENCY = {"worse": 2, "may be guessing": 1}
 
 @dataclass(frozen=True, slots=True)
 class ShownVerdict:
-    """One metric on one task. `scores` has the base model's and the run's, such as `3.2 → 0.1`."""
+    """One metric on one task. `scores` has the base model's and the run's, such as `3.2 → 0.1`.
+
+    `source` tells apart tasks with the same name, such as two files called test.jsonl.
+    """
 
     task: str
     metric: str
     num_rows: int
     scores: str
     verdict: str
+    source: str = ""
 
     @property
     def weight(self) -> int:
@@ -47,9 +51,9 @@ class RunEvaluation(BaseModel):
         """
         if earlier is None or earlier.step != self.step:
             earlier = self
-        kept: dict[tuple[str, str], ShownVerdict] = {}
+        kept: dict[tuple[str, str, str], ShownVerdict] = {}
         for shown in (*self.verdicts, *earlier.verdicts):
-            key = (shown.task, shown.metric)
+            key = (shown.task, shown.source, shown.metric)
             kept[key] = max(kept.get(key, shown), shown, key=lambda each: each.weight)
         verdicts = sorted(kept.values(), key=lambda shown: _URGENCY.get(shown.verdict, 0), reverse=True)
         return self.model_copy(update={"verdicts": verdicts, "answers": self.answers or earlier.answers})

@@ -13,7 +13,7 @@ def grade(expected: str, answer: str | None, **more: Any) -> Any:
 
 def test_labels_are_listed_worst_first_with_their_confusions() -> None:
     def classify(label: str, answer: str | None, predicted: str | None, **more: Any) -> Any:
-        return grade(label, answer, label=label, predicted_label=predicted, **more)
+        return grade(label, answer, label=label, named_labels=[predicted], **more)
 
     new = [
         classify("Lost", "Lost", "Lost"),

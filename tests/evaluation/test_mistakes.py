@@ -22,7 +22,7 @@ def number(*lines: dict[str, Any]) -> list[Any]:
 
 
 def matched(chrf: float, **more: Any) -> dict[str, Any]:
-    return {"chrf": chrf, "exact_match": chrf == 100, "predicted_label": None, **more}
+    return {"chrf": chrf, "exact_match": chrf == 100, "named_labels": [None], **more}
 
 
 def collect(metrics: list[str], **lines: list[Any]) -> TaskAnswers:

@@ -76,10 +76,11 @@ class TransformersBackend:
         self._network = load_network(config, self._device, self._codec.tokenizer)
         self._max_batch_tokens = _MAX_BATCH_TOKENS[self._device.type]
         self._lock = threading.Lock()
-        self._is_closed = False
+        self._is_closed = threading.Event()
+        self._check_open = partial(_check_open, self._is_closed, config.model)
         for layers in self._network.modules():  # after Ctrl-C, `close` shouldn't wait for a whole forward pass
             for layer in layers if isinstance(layers, torch.nn.ModuleList) else ():
-                layer.register_forward_pre_hook(lambda layer, inputs: self._check_open())
+                layer.register_forward_pre_hook(self._check_open)
 
     def generate(self, requests: Sequence[Request]) -> Generator[tuple[int, Completion | Refusal], None, None]:
         """See `Engine.generate`."""
@@ -106,7 +107,7 @@ class TransformersBackend:
 
     def close(self) -> None:
         """Frees the weights, even if a traceback or an unfinished stream still refers to the model."""
-        self._is_closed = True
+        self._is_closed.set()
         with self._lock:
             for tensor in (*self._network.parameters(), *self._network.buffers()):
                 tensor.data = tensor.new_empty(0)
@@ -220,10 +221,12 @@ class TransformersBackend:
             raise explain_non_finite(self._config.model, self._network.dtype, "dtype=float32")
         return scores
 
-    def _check_open(self) -> None:
-        if self._is_closed:
-            problem = "was unloaded by another raylm call before its reply ended."
-            raise ModelError(self._config.model, problem, "Read the whole stream first.")
+
+def _check_open(is_closed: threading.Event, model: str, *hook_arguments: object) -> None:
+    """As a method, this would tie the network and its backend into a reference cycle."""
+    if is_closed.is_set():
+        problem = "was unloaded by another raylm call before its reply ended."
+        raise ModelError(model, problem, "Read the whole stream first.")
 
 
 def _count_columns(batch: Sequence[_PendingRequest]) -> int:

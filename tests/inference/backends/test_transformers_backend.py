@@ -117,7 +117,7 @@ def test_closing_stops_a_forward_pass_between_layers(engine: TransformersBackend
 
     def close_in_first_layer(module: Any, inputs: Any, output: Any) -> None:
         calls.append("first")
-        engine._is_closed = True
+        engine._is_closed.set()
 
     first.register_forward_hook(close_in_first_layer)
     last.register_forward_hook(lambda *arguments: calls.append("last"))
