@@ -148,7 +148,7 @@ class EvaluateConfig(BatchSamplingConfig, InferenceConfig):
     """Test sets with conversations, text or preference pairs. A file with a run's training columns gets the run's
     column mapping. For a run with no tasks, defaults to its `data.eval` or held-out rows, with its data settings."""
     sample_completions: int = Field(default=10, ge=0)
-    """Number of short sample completions to generate per dataset for the report."""
+    """Number of short sample completions to generate for the report, for each dataset that only gets a loss."""
     rewards: RewardSources = ()
     """Reward functions (`file.py:name`) or reward models. If set, the model generates completions for `data` and is
     scored by mean reward instead of loss. In Python, you can pass the functions directly."""

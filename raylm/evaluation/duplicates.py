@@ -14,7 +14,7 @@ from raylm.config.evaluation import EvaluateConfig
 from raylm.data.duplicates.search import DuplicateExample, NearDuplicates
 from raylm.evaluation.jobs import Job
 from raylm.evaluation.report import TaskResult, summarize_results
-from raylm.evaluation.results import Results, is_counted
+from raylm.evaluation.results import Results, is_counted, name_dataset
 from raylm.evaluation.statistics import METRICS, MIN_ROWS
 from raylm.evaluation.training_rows import convert_questions, convert_rows, search_training_rows
 from raylm.models.resolved import Ancestor
@@ -43,8 +43,8 @@ class DuplicateReport:
 
     @property
     def labeled_results(self) -> list[TaskResult]:
-        """`results` with names that distinguish them from the results on all rows."""
-        return [replace(result, task=result.task + WITHOUT_DUPLICATES) for result in self.results]
+        """`results` with names that distinguish them from the results on all rows, whose notes they share."""
+        return [replace(result, task=result.task + WITHOUT_DUPLICATES, notes={}, remarks=[]) for result in self.results]
 
     @property
     def examples(self) -> dict[str, list[DuplicateExample]]:
@@ -59,6 +59,8 @@ class DuplicateReport:
         """Returns a note for each task and run with near duplicates, and for each task with too few rows left."""
         lines = []
         for task, models in self.rows.items():
+            if task != name_dataset(task) and self.rows.get(name_dataset(task)) == models:
+                continue  # the same dataset's loss has the same note
             for model, duplicates in models.items():
                 if duplicates.ids or duplicates.problem:
                     lines.append(f"{task}: {duplicates.describe(f'a training row of {model}')}")

@@ -121,8 +121,9 @@ class Job:
         if self.task:
             return compute_key(self.digests, config.tokenizer, self.task.chat, self.task.per_character)
         formats = [(self.files[row.file].format, row.raw.format) for row in self.source_rows]
-        settings = {"tokenizer", "role_map", "loss_on", "allow_special_tokens", "sample_completions"}
-        return compute_key(self.digests, formats, config.model_dump(include=settings))
+        settings = {"tokenizer", "role_map", "loss_on", "allow_special_tokens"}
+        sampled = [row.number for row in self.rows if row.is_sampled]
+        return compute_key(self.digests, formats, sampled, config.model_dump(include=settings))
 
 
 def list_dataset_files(jobs: Iterable[Job]) -> list[SourceFile]:
@@ -188,7 +189,8 @@ def read_dataset_jobs(config: EvaluateConfig, folder: str | None = None, model: 
             continue
         # The tokenizer of the rows knows the files of all datasets.
         rows = [replace(row, file=row.file + num_files, is_pair=is_pair) for row in source_rows]
-        num_samples = min(config.sample_completions, len(rows))
+        has_answers = any(job.name == source.metric_name + ANSWERED for job in jobs)
+        num_samples = 0 if has_answers else min(config.sample_completions, len(rows))
         for index in (number * len(rows) // num_samples for number in range(num_samples)):
             rows[index] = replace(rows[index], is_sampled=True)
         num_files += len(files)

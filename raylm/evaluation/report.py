@@ -208,7 +208,7 @@ def explain_verdicts(results: Sequence[TaskResult]) -> list[str]:
         elif result.verdict == "cannot tell":
             reasons.append(f"{result.task}: too few independent rows for a verdict ({result.groups})")
         elif result.verdict == "may be guessing":
-            reasons.append(f"{name_dataset(result.task)}: {_GUESSING}")
+            reasons.append(_GUESSING)
     return list(dict.fromkeys(reasons))
 
 
