@@ -186,8 +186,8 @@ def prepare_data(source: Path) -> None:
         Path("data", case.dataset.name).mkdir(parents=True, exist_ok=True)
     script = ROOT / "examples/banking77/prepare.py"
     subprocess.run([sys.executable, script, source / "banking77"], cwd="data/banking77", check=True)
-    _write_rows("snips/train", _read_slots(source / "snips/train_GetWeather.json")[:NUM_TRAIN_ROWS])
-    _write_rows("snips/test", _read_slots(source / "snips/validate_GetWeather.json"))
+    _write_rows("snips/train", read_slots(source / "snips/train_GetWeather.json")[:NUM_TRAIN_ROWS])
+    _write_rows("snips/test", read_slots(source / "snips/validate_GetWeather.json"))
     pairs = _read_pairs(source / "comve/dev.csv")[:NUM_TRAIN_ROWS]
     rated = [
         {"prompt": pair["prompt"], "completion": pair["chosen" if index % 2 else "rejected"], "label": bool(index % 2)}
@@ -215,6 +215,17 @@ def right_topic(completions: list[str], answer: list[str]) -> list[float]:
     """Rewards a completion that names the right topic and no other."""
     named = [[word for word in TOPIC_WORDS.values() if word in text.lower()] for text in completions]
     return [float(words == [topic]) for words, topic in zip(named, answer, strict=True)]
+
+
+def read_slots(file: Path) -> list[dict[str, Any]]:
+    """Returns Snips' weather requests, each with its slots as the response."""
+    return [
+        {
+            "prompt": "".join(part["text"] for part in row["data"]),
+            "response": {part["entity"]: part["text"].strip() for part in row["data"] if "entity" in part},
+        }
+        for row in json.loads(file.read_bytes())["GetWeather"]
+    ]
 
 
 def _locate_result(name: str, factor: str) -> Path:
@@ -265,16 +276,6 @@ def _describe_score(result: TaskResult) -> str:
 def _describe_change(result: TaskResult) -> str:
     *_, old, new, _, interval, verdict = build_results_table([result])[1]
     return f"{old} → {new} ({interval}), {verdict}"
-
-
-def _read_slots(file: Path) -> list[dict[str, Any]]:
-    return [
-        {
-            "prompt": "".join(part["text"] for part in row["data"]),
-            "response": {part["entity"]: part["text"].strip() for part in row["data"] if "entity" in part},
-        }
-        for row in json.loads(file.read_bytes())["GetWeather"]
-    ]
 
 
 def _read_pairs(file: Path) -> list[dict[str, Any]]:

@@ -97,6 +97,11 @@ REAL_SIZE = """## At real size
 1.7B cases train, evaluate and serve SmolLM2 on Banking77 at the default rates. The 8B case has random weights, and
 takes two steps with a kill in between before it exports and chats.
 """
+MODEL_RATES = """## Default rates on other models
+
+`benchmarks/model_rates.py` compares the default learning rate with a sweep's choice on SmolLM2, Granite and Pythia.
+**This measurement is incomplete.** Run the script without arguments to see the results so far.
+"""
 GPU_ESTIMATE = """## On a GPU: an estimate
 
 **These numbers are estimates, not measurements.** Compared with a bf16 model with Liger, as in a tuned TRL run,
@@ -187,7 +192,7 @@ def machine() -> str:
 def page() -> str:
     """Returns the text of docs/benchmarks.md: the comparisons of HEADLINES, and then the result of each script."""
     results = stored_results()
-    parts = [INTRODUCTION, *describe_headlines(results), *describe_real_size(), GPU_ESTIMATE, DETAILS]
+    parts = [INTRODUCTION, *describe_headlines(results), *describe_real_size(), MODEL_RATES, GPU_ESTIMATE, DETAILS]
     if missing := [f"`{name}.py`" for name in RUNS if name not in results]:
         parts.append(f"Not measured yet: {', '.join(missing)}.\n")
     for name, stored in results.items():

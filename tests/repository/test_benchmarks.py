@@ -4,11 +4,13 @@ import json
 import re
 import statistics
 from dataclasses import replace
+from pathlib import Path
 from xml.etree import ElementTree
 
-from benchmarks import measure
+from benchmarks import measure, model_rates
 from benchmarks.charts import draw_comparisons
 from benchmarks.headlines import HEADLINES
+from benchmarks.rate_trials import CASES, Result, Store, choose_defaults
 from benchmarks.sweep_vs_transformers import Sweep, summarize_checkpoints
 from raylm.optim.learning_rate import choose_learning_rate
 
@@ -132,9 +134,9 @@ def test_a_sweeps_checkpoints_are_replayed_only_if_that_predicts_the_measured_co
 
 
 def test_every_script_is_measured() -> None:
-    tools = {"measure", "charts", "headlines", "rounds", "optimizer_table", "sft_data", "watching"}
+    tools = {"measure", "charts", "headlines", "rounds", "optimizer_table", "rate_trials", "sft_data", "watching"}
     scripts = {file.stem for file in (measure.ROOT / "benchmarks").glob("[!_]*.py")} - tools
-    assert scripts == {*measure.RUNS, "real_size"}
+    assert scripts == {*measure.RUNS, "real_size", "model_rates"}
     assert {file.stem for file in measure.RESULTS.iterdir()} <= scripts
 
 
@@ -144,3 +146,20 @@ def test_the_default_rates_are_the_measured_ones() -> None:
     for name, row in rows.items():
         assert row["learning rate"] == choose_learning_rate(row["method"], "sft", name, 576), name
         assert row["held-out loss"] < loss_before, name
+
+
+def test_the_walk_is_replayed_from_stored_trials(tmp_path: Path) -> None:
+    case = CASES["pythia-snips"]
+    store = Store(tmp_path)
+    default = replace(choose_defaults(case), learning_rate=0.001)
+    losses = {0.001: 0.5, 0.003: None, 0.00033: 0.3, 0.00011: 0.2, 3.7e-05: 0.4}
+    tried = []
+    for settings in model_rates.walk_rates(case, default, store):
+        tried.append(settings.learning_rate)
+        loss = losses[settings.learning_rate]
+        store.write(Result(case, settings, loss, loss, answers="01", cpu_s=1, commit="", machine=""))
+    assert tried == list(losses)
+    chosen = model_rates.find_chosen(case, default, store)
+    assert chosen is not None
+    assert chosen.settings.learning_rate == 0.00011
+    assert model_rates.find_chosen(case, replace(default, seed=1), store) is None
