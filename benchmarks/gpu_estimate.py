@@ -2,9 +2,10 @@
 
     python benchmarks/gpu_estimate.py
 
-A forward and backward pass over 2,048 tokens runs with gradient checkpointing, on tensors that have shapes but no
-values. Large matmuls cost their FLOPs, and every other operator costs the bytes that it reads and writes. Only the 32
-decoder blocks count, without attention scores, kernel launches, or FSDP's copies and communication.
+A forward and backward pass over 2,048 tokens runs on tensors that have shapes but no values, with gradient
+checkpointing unless a row says otherwise. Large matmuls cost their FLOPs, and every other operator costs the bytes that
+it reads and writes. Only the 32 decoder blocks count, without attention scores, kernel launches, or FSDP's copies and
+communication.
 
 raylm's side is the model that its planner builds. The other side is a bf16 model with PEFT's defaults and Liger's
 RMSNorm, SwiGLU and RoPE. Fused kernels don't run on a CPU, so on both sides, stand-ins count each of their inputs and
@@ -95,12 +96,18 @@ class Kernel(torch.autograd.Function):
 
 
 def count_raylm(
-    num_blocks: int, *, method: str, fsdp: bool = False, fast_layers: bool = True, sizes: Mapping[str, int] = LLAMA_8B
+    num_blocks: int,
+    *,
+    method: str,
+    fsdp: bool = False,
+    fast_layers: bool = True,
+    recomputes: bool = True,
+    sizes: Mapping[str, int] = LLAMA_8B,
 ) -> Cost:
     """Returns the cost of a micro-batch in raylm. fsdp: the blocks' matrices arrive in bf16, as FSDP gathers them."""
     with tempfile.TemporaryDirectory() as folder:
         describe_llama(num_blocks, sizes).save_pretrained(folder)
-        training = {"method": method, "gradient_checkpointing": True, "fast_layers": fast_layers}
+        training = {"method": method, "gradient_checkpointing": recomputes, "fast_layers": fast_layers}
         settings = {"model.path": folder, "data.train": "unused.json", "training": training}
         config = load_config(TrainConfig, settings, [f"lora.rank={LORA_RANK}"] if method == "lora" else [])
         module, _ = build_meta_module(config, "bf16")
@@ -182,7 +189,11 @@ def count_blocks(count: Callable[[int], Cost]) -> Cost:
 def main() -> None:
     """Prints each setup's counts and estimated times."""
     setups: dict[str, dict[str, dict[str, bool]]] = {
-        "lora": {"raylm": {}, "raylm, `fast_layers=false`": {"fast_layers": False}},
+        "lora": {
+            "raylm": {},
+            "raylm, `fast_layers=false`": {"fast_layers": False},
+            "raylm, `gradient_checkpointing=false`": {"recomputes": False},
+        },
         "full": {
             "raylm with FSDP": {"fsdp": True},
             "raylm with FSDP, `fast_layers=false`": {"fsdp": True, "fast_layers": False},

@@ -61,12 +61,12 @@ NUM_STEPS = 8
 
 
 @cache
-def count_token_cost(model: str, method: str) -> tuple[Cost, int]:
+def count_token_cost(model: str, method: str, *, recomputes: bool) -> tuple[Cost, int]:
     """Returns what one token costs in the decoder and the output layer, and the number of blocks."""
     shape = MODELS[model].get("text_config", MODELS[model])
     sizes = {name: shape[name] for name in ("hidden_size", "num_attention_heads", "num_key_value_heads", "head_dim")}
     sizes["intermediate_size"] = shape["intermediate_size"] * (4 if "num_local_experts" in shape else 1)
-    one, two = (count_raylm(num_blocks, method=method, sizes=sizes) for num_blocks in (1, 2))
+    one, two = (count_raylm(num_blocks, method=method, recomputes=recomputes, sizes=sizes) for num_blocks in (1, 2))
     num_blocks = shape["num_hidden_layers"]
     logits = 0.7 * shape["vocab_size"]
     flops = num_blocks * (two.flops - one.flops) / NUM_TOKENS + 4 * logits * shape["hidden_size"]
@@ -75,7 +75,8 @@ def count_token_cost(model: str, method: str) -> tuple[Cost, int]:
 
 def estimate_busy_share(model: str, estimate: LayoutEstimate, workload: Workload) -> float:
     """Plans some steps as the workers would, and returns the share of their time in which the GPUs compute."""
-    cost, num_blocks = count_token_cost(model, "full" if estimate.config.training.method == "full" else "lora")
+    method = "full" if estimate.config.training.method == "full" else "lora"
+    cost, num_blocks = count_token_cost(model, method, recomputes=not estimate.stores_activations)
     flops_per_second, bytes_per_second = SPEEDS[estimate.machines.gpu.name]
     token_s = cost.flops / flops_per_second + cost.moved_bytes / bytes_per_second
     compute_s = plan_step_tokens(estimate, workload, NUM_STEPS) * token_s
@@ -118,6 +119,8 @@ def judge(model: str, config: TrainConfig, workload: Workload, estimate: LayoutE
     busy = estimate_busy_share(model, estimate, workload)
     tokens = estimate.config.training.micro_batch_limit
     cell = f"{estimate.memory.workers} {strategy}, {tokens}, {peak / 2**30:.0f} GiB, {busy:.0%}"
+    if estimate.stores_activations:
+        cell += ", no checkpointing"
     if not estimate.has_room():
         return "warned", f"{cell}, warning"
     return "fits" if peak <= estimate.limit_bytes else "doesn't fit, no warning", cell

@@ -61,7 +61,7 @@ RUNS = {
     "defaults": "--data DATA",  # only collects the cases that have been run
     "default_rates": "--data DATA",
     "plan_memory": "--only 5m-full-single,5m-full-fsdp,5m-full-zero3,5m-lora-single,5m-lisa-single,45m-full-single,"
-    "13m-lisa-bf16-single,13m-lisa-bf16-fsdp,13m-lisa-bf16-zero3",
+    "13m-lisa-bf16-single,13m-lisa-bf16-fsdp,13m-lisa-bf16-zero3,smollm2-lora-single,smollm2-lisa-single",
     "zero_vs_stock": "--rounds 3",
     "gpu_fit": "",
     "gpu_estimate": "",
@@ -107,7 +107,8 @@ GPU_ESTIMATE = """## On a GPU: an estimate
 **These numbers are estimates, not measurements.** Compared with a bf16 model with Liger, as in a tuned TRL run,
 a Llama 3 8B pass on an H100 should take about 0.85 times as long with LoRA, and 1.14 times as long for full fine-tuning
 with FSDP. Without sharding it's 1.4, because raylm keeps trained weights in fp32 and has to convert them. In bf16, most
-small updates would be rounded away. [Details](#gpu_estimatepy)
+small updates would be rounded away. On an 80 GB card, that LoRA run needs no gradient checkpointing by default, which
+cuts its time to 0.7. [Details](#gpu_estimatepy)
 
 The times come from counting the FLOPs and bytes of the 32 decoder blocks for 2,048 tokens with gradient checkpointing,
 assuming 700 TFLOP/s and 2.8 TB/s for the H100, and 150 TFLOP/s and 0.9 TB/s for the RTX 4090. They leave out attention

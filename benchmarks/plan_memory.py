@@ -1,4 +1,4 @@
-"""Compares the memory that `raylm plan` estimates with measurements: three sizes of Llama, strategies and methods.
+"""Compares the memory that `raylm plan` estimates with measurements: small Llamas and SmolLM2, strategies and methods.
 
     python benchmarks/plan_memory.py [--only 5m-full-single,45m-full-fsdp] [--steps 3] [--tokens 512]
 
@@ -59,6 +59,9 @@ SIZES: dict[str, dict[str, int]] = {
         "max_position_embeddings": 2048,
     },
 }
+PUBLISHED = {"smollm2": "HuggingFaceTB/SmolLM2-135M-Instruct"}
+"""Real models. At 2,048 tokens and without gradient checkpointing, most of their memory is activations."""
+PUBLISHED_TOKENS = 2048
 STRATEGIES = {
     "single": ["training.strategy=single"],
     "ddp": ["training.strategy=ddp", "cluster.num_workers=2"],
@@ -102,6 +105,7 @@ CASES = {
     "5m": FP32_CASES,
     "13m": [("lisa-bf16", strategy) for strategy in ("single", "fsdp", "zero3", "zero3-offloaded")],
     "45m": FP32_CASES,
+    "smollm2": [("lora", "single"), ("lisa", "single")],
 }
 """Size of the model -> methods and strategies."""
 
@@ -301,8 +305,8 @@ def main() -> None:
     with tempfile.TemporaryDirectory() as scratch:
         data = Path(scratch) / "data.jsonl"
         data.write_text('{"text": "one two three four five six seven eight nine ten"}\n' * 200)
-        for size in SIZES:
-            model = _model(size, Path(scratch))
+        for size in CASES:
+            model = PUBLISHED.get(size) or _model(size, Path(scratch))
             for method, strategy in CASES[size]:
                 name = f"{size}-{method}-{strategy}"
                 if wanted and name not in wanted:
@@ -315,7 +319,7 @@ def main() -> None:
                     "training": {"precision": "fp32", "global_batch_size": 1 if strategy == "single" else 2},
                 }
                 base["training"]["gradient_checkpointing"] = False
-                tokens = options.tokens
+                tokens = PUBLISHED_TOKENS if size in PUBLISHED else options.tokens
                 if size == "13m":
                     tokens //= 8  # most CPUs emulate bf16
                     if strategy.startswith("zero"):

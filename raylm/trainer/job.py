@@ -62,20 +62,24 @@ class Layout:
 
     Attributes:
         engine_gpu_share: See Resources.
+        stores_activations: Whether the GPUs have so much room that `gradient_checkpointing=auto` means `false`.
     """
 
     num_workers: NumWorkers
     strategy: str
     micro_batch_tokens: int
     engine_gpu_share: float = 1.0
+    stores_activations: bool = False
 
     def apply(self, config: TrainConfig) -> TrainConfig:
-        """Returns the configuration with these workers, strategy and micro-batch size."""
+        """Returns the configuration with this layout."""
         changes = {
             "cluster.num_workers": self.num_workers,
             "training.strategy": self.strategy,
             "training.micro_batch_tokens": self.micro_batch_tokens,
         }
+        if self.stores_activations:
+            changes["training.gradient_checkpointing"] = False
         return config.replace(changes)
 
 

@@ -92,10 +92,10 @@ def train_worker(
     channel.send(PhaseStart(Phase.LOADING_MODEL))
     precision = choose_training_precision(config, on_gpu=device.type == "cuda", has_bf16=has_native_bf16(device))
     start_step = job.read_start_step()
-    log_overview(job, device, precision, launcher, rank=rank, world_size=world_size)
-    fetch_models(config, device, world_size)
     config = resolve_checkpointing(config, device)
     job = replace(job, config=config)
+    log_overview(job, device, precision, launcher, rank=rank, world_size=world_size)
+    fetch_models(config, device, world_size)
 
     def place_model(model: "PreTrainedModel") -> Strategy:
         module = make_module(model, config, device, precision)

@@ -36,9 +36,10 @@ def log_overview(
         return
     config = job.config
     workers = ", ".join(f"{count} on {name}" for name, count in Counter(place.device for place in places).items())
+    checkpointing = "gradient checkpointing" if config.training.gradient_checkpointing else ""
     rows = [
         ("method", f"{load_method(config).describe()}, objective {config.objective.name}"),
-        ("workers", ", ".join(filter(None, (workers, precision, _describe_strategy(config))))),
+        ("workers", ", ".join(filter(None, (workers, precision, _describe_strategy(config), checkpointing)))),
         ("runs in", _describe_launch(launcher, places)),
         ("output", format_path(str(job.run_dir.store))),
     ]

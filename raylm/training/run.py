@@ -5,6 +5,7 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
+from functools import partial
 
 from raylm.cluster.launchers import check_launcher
 from raylm.cluster.waiting import hold_gpu_node
@@ -17,7 +18,8 @@ from raylm.runs.progress import watch_run
 from raylm.runs.storage import keep_history_stored
 from raylm.runs.trackers.uploader import send_metrics
 from raylm.storage.urls import hide_secrets
-from raylm.trainer.channel import open_channel
+from raylm.trainer.channel import Channel, open_channel
+from raylm.trainer.data import WorkerData
 from raylm.trainer.job import Resources, WorkerJob, WorkerResult
 from raylm.trainer.supervisor import Supervisor
 from raylm.training.attempt import OpenRun, begin_attempt, is_finished, link_parents, open_run
@@ -29,6 +31,7 @@ from raylm.training.launch import ray_train
 from raylm.training.launch.export_task import export_trained_model
 from raylm.training.launch.in_process import fits_in_process, train_in_process
 from raylm.training.launch.nodes import find_resources, make_worker_demand
+from raylm.training.launch.out_of_memory import find_fallback, train_with_fallback
 from raylm.training.launch.startup import start_ray_and_import
 from raylm.training.planning.hardware import Machines, find_machines
 from raylm.training.preflight import check_destination, check_run
@@ -104,20 +107,25 @@ def launch(
     from raylm.training.planning.layout import advise_when_out_of_memory  # imports PyTorch
     from raylm.training.planning.plain_settings import advise_before_first_step
 
+    start_workers = train_in_process if in_process else _train_on_ray
+    fallback = find_fallback(run.config, job)
     # A feeder streams the windows in a fixed order, which `datasets=` wouldn't keep.
     with (
         open_channel(supervisor, timeout_s=job.config.cluster.stuck_timeout_s) as channel,
-        advise_when_out_of_memory(run.config, job, data.workload, machines),
+        advise_when_out_of_memory(run.config, fallback or job, data.workload, machines),
         feed_workers(job, data, channel.send) as worker_data,
         advise_before_first_step(run, job, data.workload, machines),
     ):
-        if in_process:
-            return train_in_process(job, worker_data, channel)
-        from ray.train.torch import TorchTrainer
+        train = partial(start_workers, data=worker_data, channel=channel)
+        return train_with_fallback(train, job, fallback, channel.send) if fallback else train(job)
 
-        trainer = TorchTrainer(ray_train.train_func, **ray_train.configure_trainer(job, worker_data, channel))
-        with ray_train.guard(trainer, job):
-            return ray_train.collect_result(job, trainer.fit())
+
+def _train_on_ray(job: WorkerJob, data: WorkerData, channel: Channel) -> WorkerResult:
+    from ray.train.torch import TorchTrainer
+
+    trainer = TorchTrainer(ray_train.train_func, **ray_train.configure_trainer(job, data, channel))
+    with ray_train.guard(trainer, job):
+        return ray_train.collect_result(job, trainer.fit())
 
 
 @contextmanager

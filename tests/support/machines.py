@@ -90,6 +90,12 @@ def describe_workload(config: TrainConfig, num_rows: int = 50_000, *, longest: i
     return Workload(table, plan_order(choose_steps(config, table, scale=scale), table, scale=scale), is_complete=True)
 
 
+def describe_prefixed_workload(config: TrainConfig, *, num_shared: int, length: int) -> Workload:
+    """Returns 64 rows of equal length, whose first `num_shared` tokens are the same."""
+    table = _make_table([[0] * num_shared + [index] * (length - num_shared) for index in range(1, 65)])
+    return Workload(table, plan_order(choose_steps(config, table), table), is_complete=True)
+
+
 def plan_step_tokens(estimate: LayoutEstimate, workload: Workload, num_steps: int) -> np.ndarray:
     """Packs some steps as the workers would, and returns the token counts: (micro-batches per worker, workers)."""
     options = PackingOptions(estimate.config.training.micro_batch_limit, world_size=estimate.memory.workers)
@@ -111,11 +117,13 @@ def trace_exactly(estimate: LayoutEstimate, workload: Workload) -> Memory:
 def _make_sample(longest: int) -> TokenTable:
     lengths = np.random.default_rng(0).lognormal(5.05, 0.65, _SAMPLE_ROWS).astype(int).clip(10, min(longest, 1000))
     lengths[0] = longest
+    return _make_table([[index] * length for index, length in enumerate(lengths.tolist())])
+
+
+def _make_table(sequences: list[list[int]]) -> TokenTable:
     rows = []
-    for index, length in enumerate(lengths.tolist()):
-        mask = np.arange(length) > 0.3 * length
+    for index, ids in enumerate(sequences):
+        mask = np.arange(len(ids)) > 0.3 * len(ids)
         head = {"file": 0, "index": index, "line": 0, "first": 0, "reason": "", "digest": index, "prompt": 0}
-        rows.append(
-            {**head, "length": length, "loss_tokens": mask.sum(), "input_ids": [index] * length, "loss_mask": mask}
-        )
+        rows.append({**head, "length": len(ids), "loss_tokens": mask.sum(), "input_ids": ids, "loss_mask": mask})
     return make_table([pa.Table.from_pylist(rows, TOKENS_SCHEMA)], [SourceFile("a")], [SourceConfig(path="a")])[0]

@@ -46,11 +46,19 @@ class Workload:
 
     def count_step_tokens(self, config: TrainConfig) -> float:
         """Returns the tokens in an average step. Rollouts are assumed to use half of their limit."""
-        lengths = self.table.example_lengths
-        mean_length = self.table.sum_weighted(lengths) / (self.table.sum_weighted(lengths > 0) or 1)
+        mean_length = self._find_mean_length()
         if config.rollout and config.objective.is_online:
             mean_length = config.rollout.num_generations * (mean_length + config.rollout.completion_tokens / 2)
         return self.order.global_batch_size * mean_length
+
+    def estimate_rollout_sharing(self, config: TrainConfig) -> float:
+        """Returns the share of an online step's tokens that's computed, if each micro-batch has a prompt only once."""
+        assert config.rollout
+        prompt_tokens = self._find_mean_length()
+        completion_tokens = config.rollout.completion_tokens / 2
+        num_fitting = (config.training.micro_batch_limit - prompt_tokens) // completion_tokens
+        num_sharing = min(max(1, num_fitting), config.rollout.num_generations)
+        return (prompt_tokens / num_sharing + completion_tokens) / (prompt_tokens + completion_tokens)
 
     def count_micro_batch_tokens(self, config: TrainConfig) -> int:
         """Returns the tokens in the largest micro-batch: at least the longest example, and at most a whole step."""
@@ -71,6 +79,10 @@ class Workload:
         num_groups = max(1, config.cluster.max_workers // config.training.sequence_parallel_size)
         num_examples = math.ceil(self.order.global_batch_size / num_groups)
         return self._count_max_tokens(config, num_examples) > self.count_micro_batch_tokens(config)
+
+    def _find_mean_length(self) -> float:
+        lengths = self.table.example_lengths
+        return self.table.sum_weighted(lengths) / (self.table.sum_weighted(lengths > 0) or 1)
 
     def _count_max_tokens(self, config: TrainConfig, num_examples: int) -> int:
         """Returns the most tokens that `num_examples` examples can have. An example can have several sequences."""

@@ -124,7 +124,7 @@ def plan_training(
         global_batch_size=order.global_batch_size,
         micro_batch_tokens=workload.count_micro_batch_tokens(config),
         idle_ratio=packing.idle_ratio,
-        auto_settings=describe_choice(resolved.requested, config),
+        auto_settings=describe_choice(resolved.requested, chosen_steps.apply(best.config)),
         tokens_per_step=round(tokens_per_step),
         loss_token_ratio=data.loss_token_ratio,
         flops_per_token=flops,

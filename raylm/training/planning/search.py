@@ -1,11 +1,11 @@
-"""Searches for a run's layout: chooses the workers, the strategy and the micro-batch size where they're `auto`.
+"""Chooses a run's workers, strategy, micro-batch size and gradient checkpointing where they're `auto`.
 
 These settings change results only by rounding, so each attempt of a run chooses again. The choice needs the model's
 shapes, but not its weights. `raylm train`, `raylm plan`, sweeps and the web UI all get it from `search_layouts`.
 """
 
 from bisect import bisect_left
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import cache, partial
 from itertools import accumulate
@@ -19,13 +19,15 @@ from raylm.errors import ConfigError
 from raylm.models.attention.packed import MASKED
 from raylm.models.gradient_checkpointing import resolve_checkpointing
 from raylm.models.load import load_model_config, select_attention
+from raylm.models.structure import unwrap_model
 from raylm.objectives.load import choose_training_precision
 from raylm.objectives.roles import find_setting_obstacle
 from raylm.optim.checks import check_optimizer_use
 from raylm.trainer.job import Layout
-from raylm.trainer.micro_batches import estimate_packing, make_packing_options
+from raylm.trainer.micro_batches import estimate_packing, find_obstacle, make_packing_options
 from raylm.training.data.idle_workers import MAX_QUIET_IDLING
 from raylm.training.data.workload import Workload, choose_micro_batch_tokens
+from raylm.training.planning.duration import count_extra_flops
 from raylm.training.planning.engines import EngineMemory, estimate_engine_memory
 from raylm.training.planning.estimator import MemoryEstimator, load_estimator
 from raylm.training.planning.hardware import PROCESS_BYTES, Machines
@@ -38,8 +40,8 @@ _WORKER_STEP_TOKENS = 2048
 """With fewer tokens per step, a GPU mostly waits for Python and for the other GPUs."""
 _LARGER_SIZES = (8192, 4096, 2048)
 _AMPLE_SHARE = 0.7
-"""An unsharded run gains little from larger micro-batches, so they grow only up to this share of the memory. A sharded
-run gathers the whole model for each micro-batch, so its micro-batches grow until only `MARGIN` is left."""
+"""An unsharded run only spends this share of the memory on speed: first to store its activations, then on larger
+micro-batches. A sharded run gathers the whole model for each micro-batch, so they grow until only `MARGIN` is left."""
 _BF16_CAPABILITY = (8, 0)
 _CPU = torch.device("cpu")
 
@@ -53,6 +55,7 @@ class LayoutEstimate:
         memory: One worker's memory. It leaves out activations if `is_impossible`, or if they weren't traced.
         required_bytes: The weights, gradients and optimizer state that must be in the memory of a worker's device.
             An engine on the same GPU counts too.
+        stores_activations: See Layout.
     """
 
     config: TrainConfig
@@ -61,13 +64,18 @@ class LayoutEstimate:
     memory: Memory
     required_bytes: int
     engine: EngineMemory
+    stores_activations: bool
 
     @property
     def layout(self) -> Layout:
-        """The chosen workers, strategy and micro-batch size."""
-        training = self.config.training
-        engine_gpu_share = self.machines.engine_gpu_share if self.engine.is_shared else 1.0
-        return Layout(self.config.cluster.num_workers, training.strategy, training.micro_batch_limit, engine_gpu_share)
+        """The chosen values."""
+        return Layout(
+            self.config.cluster.num_workers,
+            self.config.training.strategy,
+            self.config.training.micro_batch_limit,
+            self.machines.engine_gpu_share if self.engine.is_shared else 1.0,
+            self.stores_activations,
+        )
 
     @property
     def limit_bytes(self) -> int:
@@ -172,13 +180,10 @@ def _choose_among(search: "_Search", tiers: Sequence[Sequence[int]], *, traces: 
     tight = []
     for strategy, counts in options:
         candidate = find_fewest(strategy, counts)
+        if candidate.has_room() and strategy in sharded:
+            return search.enlarge(candidate, share=1 - MARGIN)
         if candidate.has_room():
-            larger = (
-                search.estimate(strategy, candidate.memory.workers, size)
-                for size in search.list_larger_sizes(candidate)
-            )
-            share = 1 - MARGIN if strategy in sharded else _AMPLE_SHARE
-            return next((grown for grown in larger if grown.has_room(share)), candidate)
+            return search.store_if_faster(search.enlarge(candidate, share=_AMPLE_SHARE))
         tight.append(candidate)
     return min(tight, key=lambda candidate: (candidate.is_impossible, candidate.peak_bytes))
 
@@ -218,20 +223,31 @@ class _Search:
         trains_all = not (self._config.method.merges or self._config.method.rotates_blocks)
         return ["auto"], ["deepspeed", "fsdp"] if trains_all and self._supports_zero() else ["fsdp"]
 
-    def list_larger_sizes(self, candidate: LayoutEstimate) -> Iterator[int]:
-        """Yields the micro-batch sizes to try, largest first, or none if the plan wouldn't cover their memory."""
-        config = self._config
-        has_images = not config.objective.is_online and self._workload.table.views.has_images.any()
-        if not (self._has_auto_size and self._machines.use_gpu) or has_images or self._estimator.trace_error:
-            return
-        attention: str = config.model.attention
-        if attention == "auto":  # a model that needs a mask needs it on every device
-            attention = select_attention(config.model, self._model_config, _CPU, precision="fp32")
-        if attention not in MASKED:  # a mask grows with the square of the micro-batch size
-            largest = getattr(self._model_config.get_text_config(), "attention_chunk_size", None) or _LARGER_SIZES[0]
-            yield from (size for size in _LARGER_SIZES if config.training.micro_batch_limit < size <= largest)
+    def enlarge(self, candidate: LayoutEstimate, *, share: float) -> LayoutEstimate:
+        """Returns a layout with the largest micro-batches that fit in a share of the memory."""
+        strategy = candidate.config.training.strategy
+        larger = (self.estimate(strategy, candidate.memory.workers, size) for size in self._list_larger_sizes())
+        return next((grown for grown in larger if grown.has_room(share)), candidate)
 
-    def estimate(self, strategy: str, num_workers: int, tokens: int = 0, *, traces: bool = True) -> LayoutEstimate:
+    def store_if_faster(self, recomputing: LayoutEstimate) -> LayoutEstimate:
+        """Returns a layout without gradient checkpointing if there's ample room for it, and it computes less."""
+        is_chosen = self._config.training.gradient_checkpointing == "auto"
+        if not (is_chosen and self._planned.training.gradient_checkpointing and self._covers_activations()):
+            return recomputing
+        if self._engine.is_shared or not recomputing.has_room(_AMPLE_SHARE):
+            return recomputing
+        strategy = recomputing.config.training.strategy
+        for size in (*self._list_larger_sizes(), self._config.training.micro_batch_limit):
+            if size < _WORKER_STEP_TOKENS:
+                break
+            storing = self.estimate(strategy, recomputing.memory.workers, size, stores_activations=True)
+            if storing.has_room(_AMPLE_SHARE) and not storing.estimator.trace_error:
+                return min(storing, recomputing, key=self._count_token_flops)
+        return recomputing
+
+    def estimate(
+        self, strategy: str, num_workers: int, tokens: int = 0, *, traces: bool = True, stores_activations: bool = False
+    ) -> LayoutEstimate:
         """Estimates the memory needed with this strategy and worker count.
 
         Args:
@@ -239,8 +255,10 @@ class _Search:
         """
         use_gpu = self._machines.use_gpu
         tokens = tokens or self._config.training.micro_batch_limit
-        planned = Layout(num_workers, strategy, tokens).apply(self._planned)
-        memory = self._estimator.estimate(
+        layout = Layout(num_workers, strategy, tokens, stores_activations=stores_activations)
+        planned = layout.apply(self._planned)
+        estimator = load_estimator(planned, self._estimator.precision) if stores_activations else self._estimator
+        memory = estimator.estimate(
             planned,
             self._workload.describe_micro_batch(self._planned) if traces else None,
             tokens=self._workload.describe_micro_batch(planned).tokens,
@@ -251,11 +269,46 @@ class _Search:
         if self._engine.is_shared:  # a waking engine takes its whole share, and the worker frees only its gradients
             required_bytes += max(0, self._engine.limit - memory.gradients)
         if not use_gpu:
-            required_bytes += memory.host - self._estimator.count_mapped_bytes(planned)
+            required_bytes += memory.host - estimator.count_mapped_bytes(planned)
         requested = self._config.cluster.num_workers
         workers = num_workers if use_gpu and requested == "auto" else requested
-        chosen = Layout(workers, strategy, tokens).apply(self._config)
-        return LayoutEstimate(chosen, self._machines, self._estimator, memory, required_bytes, self._engine)
+        chosen = replace(layout, num_workers=workers).apply(self._config)
+        return LayoutEstimate(
+            chosen, self._machines, estimator, memory, required_bytes, self._engine, stores_activations
+        )
+
+    def _list_larger_sizes(self) -> list[int]:
+        """Returns the micro-batch sizes to try, largest first."""
+        if not (self._has_auto_size and self._covers_activations()):
+            return []
+        largest = getattr(self._model_config.get_text_config(), "attention_chunk_size", None) or _LARGER_SIZES[0]
+        return [size for size in _LARGER_SIZES if self._config.training.micro_batch_limit < size <= largest]
+
+    def _covers_activations(self) -> bool:
+        """Returns whether the plan counts a GPU's activations well enough to spend memory on them."""
+        config = self._config
+        has_images = not config.objective.is_online and self._workload.table.views.has_images.any()
+        if not self._machines.use_gpu or has_images or self._estimator.trace_error:
+            return False
+        attention: str = config.model.attention
+        if attention == "auto":  # a model that needs a mask needs it on every device
+            attention = select_attention(config.model, self._model_config, _CPU, precision="fp32")
+        return attention not in MASKED  # a mask grows with the square of the micro-batch size
+
+    def _count_token_flops(self, candidate: LayoutEstimate) -> float:
+        """Returns a layout's operations per token. Smaller micro-batches repeat shared prefixes more often."""
+        config = candidate.layout.apply(self._planned)
+        workload = self._workload
+        module = self._estimator.module
+        if find_obstacle(config, unwrap_model(module.model)):
+            computed_ratio = 1.0
+        elif config.objective.is_online:
+            computed_ratio = workload.estimate_rollout_sharing(config)
+        else:
+            options = make_packing_options(config, self._model_config, shares_prefixes=True)
+            computed_ratio = estimate_packing(workload.table, workload.order, options).computed_ratio
+        extra_flops = count_extra_flops(module, config, workload.table.lengths, computed_ratio=computed_ratio)
+        return module.count_flops(tokens=computed_ratio, loss_tokens=0) + extra_flops
 
     def _count_busy_workers(self, num_gpus: int) -> int:
         """Returns how many of a node's GPUs a step can keep busy."""

@@ -16,6 +16,7 @@ from raylm.cluster.hardware import Gpu
 from raylm.config.load import load_config, replace_overrides
 from raylm.config.train import TrainConfig
 from raylm.errors import DoesNotFitError
+from raylm.training.data.steps import describe_choice
 from raylm.training.planning import estimator, network
 from raylm.training.planning.advice import advise_after_failure, list_overrides
 from raylm.training.planning.hardware import PROCESS_BYTES, Machines
@@ -30,6 +31,7 @@ from tests.support.machines import (
     T4,
     describe_machines,
     describe_online_machines,
+    describe_prefixed_workload,
     describe_run,
     describe_workload,
     plan_step_tokens,
@@ -110,11 +112,66 @@ def test_a_run_that_is_too_large_for_one_gpu_is_sharded(
 
 @pytest.mark.parametrize(("strategy", "share"), [("deepspeed", 0.9), ("fsdp", 0.9), ("ddp", 0.7)])
 def test_a_sharded_run_spends_more_memory_on_micro_batches(describe: Describe, strategy: str, share: float) -> None:
-    config = describe(FULL, f"strategy={strategy}")
+    config = describe(FULL, f"strategy={strategy}", "gradient_checkpointing=true")
     workload = describe_workload(config)
     gib = search_layouts(config, workload, cards(79, 8)).peak_bytes / GIB / share
     assert search_layouts(config, workload, cards(gib + 0.01, 8)).config.training.micro_batch_limit == 8192
     assert search_layouts(config, workload, cards(gib - 0.01, 8)).config.training.micro_batch_limit < 8192
+
+
+@pytest.mark.parametrize(
+    ("settings", "expected"),
+    [
+        ([], True),
+        ([FULL], True),
+        (["method=lisa"], True),
+        (["micro_batch_tokens=2048"], True),
+        (["micro_batch_tokens=2047"], False),
+        (["gradient_checkpointing=true"], False),
+        (["strategy=fsdp"], False),
+        ([FULL, "strategy=deepspeed"], False),
+        (["attention=eager"], False),
+    ],
+    ids=str,
+)
+def test_an_unsharded_run_with_room_stores_its_activations(
+    describe: Describe, settings: list[str], expected: bool
+) -> None:
+    config = describe(*settings)
+    estimate = search_layouts(config, describe_workload(config), cards(79, 2))
+    chosen = estimate.layout.apply(config.replace_auto(global_batch_size=1, num_epochs=1))
+    assert (chosen.training.gradient_checkpointing is False) == expected
+    assert ("gradient_checkpointing=false" in describe_choice(config, chosen)) == expected
+
+
+def test_activations_are_stored_within_70_percent_of_the_memory(describe: Describe) -> None:
+    config = describe("micro_batch_tokens=2048")
+    workload = describe_workload(config)
+    gib = search_layouts(config, workload, cards(79, 1)).peak_bytes / GIB / 0.7
+    assert search_layouts(config, workload, cards(gib + 0.01, 1)).stores_activations
+    assert not search_layouts(config, workload, cards(gib - 0.01, 1)).stores_activations
+
+
+@pytest.mark.parametrize(("num_shared", "expected"), [(0, True), (1900, False)])
+def test_activations_are_recomputed_if_smaller_micro_batches_would_share_less(
+    tmp_path: Path, num_shared: int, expected: bool
+) -> None:
+    """A micro-batch of 2,048 tokens has one row, so it repeats the prefix that a larger one would compute once."""
+    model = MODELS["Llama 8B"] | {"num_hidden_layers": 12, "vocab_size": 4096}
+    config = describe_run(model, tmp_path, "global_batch_size=32", "num_epochs=1")
+    workload = describe_prefixed_workload(config, num_shared=num_shared, length=2000)
+    storing = config.replace({"training.gradient_checkpointing": False, "training.micro_batch_tokens": 2048})
+    gib = search_layouts(storing, workload, cards(79, 1)).peak_bytes / GIB / 0.7
+    estimate = search_layouts(config, workload, cards(1.05 * gib, 1))
+    assert (estimate.stores_activations, estimate.layout.micro_batch_tokens == 2048) == (expected, expected)
+
+
+@pytest.mark.parametrize(("settings", "expected"), [([], False), (["num_workers=1", "rollout.num_engines=1"], True)])
+def test_a_gpu_that_is_shared_with_vllm_recomputes(describe: Describe, settings: list[str], expected: bool) -> None:
+    config = describe(*GRPO, *settings)
+    machines = describe_online_machines(config, H100, 2 if settings else 1)
+    estimate = search_layouts(config, describe_workload(config), machines)
+    assert (estimate.engine.is_shared, estimate.stores_activations) == (not expected, expected)
 
 
 @pytest.mark.parametrize(("gib", "num_workers"), [(79, 1), (12, 2), (8, 3)])
