@@ -108,7 +108,7 @@ GPU_ESTIMATE = """## On a GPU: an estimate
 a Llama 3 8B pass on an H100 should take about 0.85 times as long with LoRA, and 1.14 times as long for full fine-tuning
 with FSDP. Without sharding it's 1.4, because raylm keeps trained weights in fp32 and has to convert them. In bf16, most
 small updates would be rounded away. On an 80 GB card, that LoRA run needs no gradient checkpointing by default, which
-cuts its time to 0.7. [Details](#gpu_estimatepy)
+saves another quarter. [Details](#gpu_estimatepy)
 
 The times come from counting the FLOPs and bytes of the 32 decoder blocks for 2,048 tokens with gradient checkpointing,
 assuming 700 TFLOP/s and 2.8 TB/s for the H100, and 150 TFLOP/s and 0.9 TB/s for the RTX 4090. They leave out attention
