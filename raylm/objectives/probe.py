@@ -21,7 +21,7 @@ from torch import Tensor, nn
 from raylm.data.batching.batch import collate
 from raylm.errors import KernelError, ModelError, explain_non_finite, first_line
 from raylm.models.attention.packed import WITH_PREFIXES
-from raylm.models.attention.state_space import find_mixers, has_kept_sequences_apart
+from raylm.models.attention.state_space import find_mixers, has_kept_sequences_apart, is_prepared
 from raylm.models.attention.support import list_attention_fallbacks
 from raylm.models.attention.switch import get_attention, get_window, set_attention, use_attention, use_window
 from raylm.models.classes import explain_not_decoder_only
@@ -290,10 +290,13 @@ class ModelProbe:
 
 
 def find_model_obstacle(model: "PreTrainedModel", max_seq_len: int) -> str:
-    """Returns what keeps a model from sharing prefixes, or an empty string. It doesn't run the model."""
+    """Returns what keeps a model from sharing prefixes, or an empty string. It doesn't run the model, which must
+    belong to a LossModule."""
     layer_types = getattr(model.config.get_text_config(), "layer_types", None) or ()
-    if find_mixers(model.get_decoder()) or "linear_attention" in layer_types:  # a test could miss their error in bf16
-        return "recurrent layers"
+    mixers = find_mixers(model.get_decoder())
+    has_unknown_layers = not all(map(is_prepared, mixers)) if mixers else "linear_attention" in layer_types
+    if has_unknown_layers:  # a test could miss their error in bf16
+        return "this model's recurrent layers"
     if get_attention(model) not in WITH_PREFIXES:
         return f"attention={get_attention(model)}"
     if depends_on_batch(model.config, max_seq_len):

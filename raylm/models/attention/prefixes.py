@@ -10,7 +10,7 @@ many tokens. The cost is a second forward pass through the attention kernel.
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 import numpy as np
 import torch
@@ -18,6 +18,8 @@ from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint
 
 from raylm.utils.device import copy_to_device
+
+T = TypeVar("T")
 
 AttentionFunction = Callable[..., tuple[Tensor, None]]
 """Function with the attention interface of Transformers."""
@@ -57,7 +59,7 @@ class TreeLayout:
         if is_segments:
             branches = [part for branch in branches for part in _split_branch(branch)]
             boundary_device = torch.device("cpu")
-        groups = _group_branches(branches, max_keys=sum(branch_lengths))
+        groups = group_by_size(branches, [len(branch.path) for branch in branches], max_size=sum(branch_lengths))
         self.calls = [_build_call(group, device, boundary_device) for group in groups]
 
 
@@ -79,6 +81,31 @@ def compute_boundaries(lengths: Sequence[int], device: torch.device) -> Tensor:
     return copy_to_device(torch.from_numpy(np.cumsum([0, *lengths], dtype=np.int32)), device)
 
 
+def group_by_size(items: Sequence[T], sizes: Sequence[int], *, max_size: int) -> Iterator[list[T]]:
+    """Yields consecutive items whose sizes add up to at most `max_size`. A larger item is a group of its own."""
+    group: list[T] = []
+    total = 0
+    for item, size in zip(items, sizes, strict=True):
+        if group and total + size > max_size:
+            yield group
+            group = []
+            total = 0
+        group.append(item)
+        total += size
+    yield group
+
+
+def copy_tokens(states: Tensor, positions: Tensor, *, dim: int) -> Tensor:
+    """Returns `states.index_select(dim, positions)` for a batch size of 1.
+
+    It uses `embedding`, whose backward pass adds a repeated token's gradients in a fixed order. `index_select` doesn't
+    on GPUs, and indexing doesn't on CPUs.
+    """
+    rows = states.movedim(dim, 1)
+    copies = nn.functional.embedding(positions, rows.flatten(2).squeeze(0))
+    return copies.view(1, len(positions), *rows.shape[2:]).movedim(1, dim)
+
+
 @torch.compiler.disable  # the number of calls differs between micro-batches
 def _attend_to_tree(
     attention: AttentionFunction,
@@ -91,8 +118,8 @@ def _attend_to_tree(
     **kwargs: object,
 ) -> Tensor:
     def attend(call: _KernelCall, queries: Tensor, keys: Tensor, values: Tensor) -> Tensor:
-        keys = _copy_tokens(keys, call.key_positions)
-        values = _copy_tokens(values, call.key_positions)
+        keys = copy_tokens(keys, call.key_positions, dim=2)
+        values = copy_tokens(values, call.key_positions, dim=2)
         return attention(module, queries, keys, values, *args, **kwargs | call.boundaries)[0]
 
     device_type = query.device.type
@@ -116,19 +143,6 @@ def _split_branch(branch: _Branch) -> Iterator[_Branch]:
         yield _Branch(len(path) - start, path)
 
 
-def _group_branches(branches: Sequence[_Branch], *, max_keys: int) -> Iterator[list[_Branch]]:
-    group: list[_Branch] = []
-    num_keys = 0
-    for branch in branches:
-        if num_keys + len(branch.path) > max_keys:
-            yield group
-            group = []
-            num_keys = 0
-        group.append(branch)
-        num_keys += len(branch.path)
-    yield group
-
-
 def _build_call(branches: Sequence[_Branch], device: torch.device, boundary_device: torch.device) -> _KernelCall:
     query_lengths = [branch.num_queries for branch in branches]
     key_lengths = [len(branch.path) for branch in branches]
@@ -141,14 +155,3 @@ def _build_call(branches: Sequence[_Branch], device: torch.device, boundary_devi
     }
     positions = torch.from_numpy(np.concatenate([branch.path for branch in branches]))
     return _KernelCall(sum(query_lengths), copy_to_device(positions, device), boundaries)
-
-
-def _copy_tokens(states: Tensor, positions: Tensor) -> Tensor:
-    """Returns states[:, :, positions] for (1, heads, tokens, head_dim).
-
-    It uses `embedding`, whose backward pass adds a repeated token's gradients in a fixed order. `index_select` doesn't
-    on GPUs, and indexing doesn't on CPUs.
-    """
-    _, heads, tokens, head_dim = states.shape
-    rows = states.transpose(1, 2).reshape(tokens, heads * head_dim)
-    return nn.functional.embedding(positions, rows).view(1, -1, heads, head_dim).transpose(1, 2)

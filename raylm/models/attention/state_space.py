@@ -6,7 +6,8 @@ the whole micro-batch: ZeRO-3 gathers weights on every call of a module, so all 
 needed until every mixer respects sequence boundaries on all devices, which isn't so in Transformers 5.19.
 
 The convolution gets zeros between the sequences. On GPUs, the delta rules run in flash-linear-attention's kernels,
-which take the boundaries. Any other recurrence costs one call per sequence and layer.
+which take the boundaries. Any other recurrence costs one call per sequence and layer. In a prefix tree, both continue
+from each branch's prefix instead (branches.py).
 
 Transformers would also call an installed package's GPU kernels with CPU and meta tensors. Those get its reference code.
 """
@@ -17,16 +18,18 @@ import inspect
 import logging
 import os
 import sys
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextvars import ContextVar
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from types import ModuleType
 from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 
 from raylm.errors import first_line
+from raylm.models.attention.branches import Branches, ScanCall
 from raylm.models.versions import unwrap_kernel_layer
 from raylm.utils.device import copy_to_device
 
@@ -43,19 +46,28 @@ class _Recurrence:
     Attributes:
         inputs: Positions or keywords of the arguments that have a token dimension.
         dim: That dimension, in those arguments and in the output.
+        final_state: The keyword that asks for the final state.
+        initial_state: The keyword that takes an initial state, if there is one.
         kernel: Name of the equivalent function in `fla.ops`, if there is one.
     """
 
     inputs: tuple[int | str, ...]
     dim: int
+    final_state: str
+    initial_state: str = ""
     kernel: str = ""
 
 
+_DELTA_RULE = _Recurrence(
+    (0, 1, 2, "g", "beta"), dim=1, final_state="output_final_state", initial_state="initial_state"
+)
 RECURRENCES = {
-    "torch_chunk_gated_delta_rule": _Recurrence((0, 1, 2, "g", "beta"), dim=1, kernel="chunk_gated_delta_rule"),
-    "chunk_kimi_delta_attention": _Recurrence((0, 1, 2, "g", "beta"), dim=1, kernel="chunk_kda"),
-    "mamba2_chunk_scan": _Recurrence((0, 1, 3, 4), dim=1),
-    "mamba_selective_scan": _Recurrence((0, 1, 3, 4, "z"), dim=2),
+    "torch_chunk_gated_delta_rule": replace(_DELTA_RULE, kernel="chunk_gated_delta_rule"),
+    "chunk_kimi_delta_attention": replace(_DELTA_RULE, kernel="chunk_kda"),
+    "mamba2_chunk_scan": _Recurrence(
+        (0, 1, 3, 4), dim=1, final_state="return_final_states", initial_state="initial_states"
+    ),
+    "mamba_selective_scan": _Recurrence((0, 1, 3, 4, "z"), dim=2, final_state="return_last_state"),
 }
 REFERENCE_ONLY = (
     # These fuse a whole layer, ignoring boundaries and adapters. With the reference, the layer skips them.
@@ -72,19 +84,16 @@ REFERENCE_ONLY = (
 
 @dataclass(frozen=True, slots=True)
 class _Boundaries:
-    """The sequences of a micro-batch.
+    """The sequences of a micro-batch, or the branches of its prefix tree.
 
     Attributes:
         seq_index: (tokens,) int64, the sequence of each token.
-        cu_seqlens: (sequences + 1,) int64.
-        cu_seqlens_cpu: A copy on the CPU, so that kernels don't have to wait for the GPU.
         allows_kernels: Whether flash-linear-attention may be used.
     """
 
-    lengths: list[int]
+    sequences: ScanCall
     seq_index: Tensor
-    cu_seqlens: Tensor
-    cu_seqlens_cpu: Tensor
+    branches: Branches | None
     allows_kernels: bool
 
 
@@ -119,6 +128,11 @@ def find_mixers(model: nn.Module) -> list[nn.Module]:
     return [module for module in model.modules() if any(isinstance(child, nn.Conv1d) for child in module.children())]
 
 
+def is_prepared(mixer: nn.Module) -> bool:
+    """Returns whether `prepare_mixers` has recognized a mixer, so that it follows boundaries and prefix trees."""
+    return isinstance(mixer, _PackedMixin)
+
+
 def has_kept_sequences_apart(mixer: nn.Module) -> bool:
     """Returns whether a mixer that has run on a micro-batch used the functions that this module replaces."""
     return isinstance(mixer, _PackedMixin) and mixer.has_used_boundaries
@@ -137,27 +151,31 @@ def prepare_mixers(model: nn.Module) -> list[nn.Module]:
             continue
         mixers.append(mixer)
         _replace_functions(file)
-        if not isinstance(mixer, _PackedMixin):
+        if not is_prepared(mixer):
             mixer.__class__ = type(layer_class.__name__, (_PackedMixin, type(mixer)), {})
     return mixers
 
 
 def set_boundaries(
-    mixers: Iterable[nn.Module], seq_lengths: Tensor, device: torch.device, *, allows_kernels: bool
+    mixers: Iterable[nn.Module],
+    seq_lengths: Tensor,
+    device: torch.device,
+    *,
+    paths: Sequence[np.ndarray] | None,
+    allows_kernels: bool,
 ) -> None:
     """Tells mixers which sequences are packed into the next micro-batch.
 
     Args:
-        seq_lengths: (sequences,), on the CPU.
+        seq_lengths: (sequences,), on the CPU. For a PrefixTree, its `branch_lengths`.
+        paths: A PrefixTree's `paths`, or None if the sequences are independent.
         allows_kernels: Whether flash-linear-attention may be used on a GPU.
     """
-    lengths = seq_lengths.long()
-    cu_seqlens = nn.functional.pad(lengths.cumsum(0), (1, 0))
+    lengths = seq_lengths.tolist()
     boundaries = _Boundaries(
-        lengths=lengths.tolist(),
-        seq_index=copy_to_device(torch.repeat_interleave(lengths), device),
-        cu_seqlens=copy_to_device(cu_seqlens, device),
-        cu_seqlens_cpu=cu_seqlens,
+        sequences=ScanCall.build(lengths, device),
+        seq_index=copy_to_device(torch.repeat_interleave(seq_lengths.long()), device),
+        branches=Branches(lengths, paths, device) if paths else None,
         allows_kernels=allows_kernels,
     )
     for mixer in mixers:
@@ -185,7 +203,7 @@ def _replace_functions(file: ModuleType) -> None:
 
 
 def _convolve(installed: Callable[..., Tensor], states: Tensor, weight: Tensor, *args: Any, **kwargs: Any) -> Tensor:
-    """Runs a causal convolution with enough zeros between the sequences that no window spans two of them.
+    """Runs a causal convolution with a gap before each sequence, so that no window spans two of them.
 
     Args:
         installed: Transformers' function, which calls the package causal-conv1d if it's there.
@@ -200,14 +218,16 @@ def _convolve(installed: Callable[..., Tensor], states: Tensor, weight: Tensor, 
     kwargs.pop("seq_idx", None)  # it describes the tokens without the gaps
     _, num_channels, num_tokens = states.shape
     gap = (weight.shape[-1] - 1) * kwargs.get("dilation", 1)
-    positions = torch.arange(num_tokens, device=states.device) + gap * boundaries.seq_index
-    zeros = states.new_zeros(1, num_channels, num_tokens + gap * (len(boundaries.lengths) - 1))
-    spaced = zeros.index_copy(2, positions, states)
+    positions = torch.arange(num_tokens, device=states.device) + gap * (boundaries.seq_index + 1)
+    spaced = states.new_zeros(1, num_channels, num_tokens + gap * len(boundaries.sequences.lengths))
+    spaced.index_copy_(2, positions, states)
+    if boundaries.branches:
+        boundaries.branches.fill_gaps(spaced, states, gap)
     return convolve(spaced, weight, *args, **kwargs).index_select(2, positions)
 
 
 def _scan(recurrence: _Recurrence, installed: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-    """Runs a recurrence whose state starts at zero in each sequence.
+    """Runs a recurrence whose state starts at zero in each sequence, and at each root of a tree.
 
     Args:
         installed: Transformers' function, which calls a package's kernel if it's there.
@@ -219,35 +239,71 @@ def _scan(recurrence: _Recurrence, installed: Callable[..., Any], *args: Any, **
     mixer = _running.get()
     if mixer is None or (boundaries := mixer.boundaries) is None:
         return scan(*args, **kwargs)
+    options: dict[int | str, Any] = dict(enumerate(args))
+    options.update(kwargs.items())
+    inputs = [options.pop(key) for key in recurrence.inputs]
+    function = functools.partial(_scan_each, recurrence, scan, options)
     if recurrence.kernel and boundaries.allows_kernels and _fits_kernel(args[0]) and (operations := _import_fla()):
-        return _call_kernel(getattr(operations, recurrence.kernel), boundaries, *args, **kwargs)
-    arguments: dict[int | str, Any] = dict(enumerate(args))
-    arguments.update(kwargs.items())
-    parts = {key: arguments[key].split(boundaries.lengths, recurrence.dim) for key in recurrence.inputs}
-    results = []
-    for index in range(len(boundaries.lengths)):
-        sequence = arguments | {key: part[index] for key, part in parts.items()}
-        positional = [sequence[position] for position in range(len(args))]
-        results.append(scan(*positional, **{keyword: sequence[keyword] for keyword in kwargs}))
-    if isinstance(results[0], tuple):  # the output, and a final state that only generation needs
-        return torch.cat([output for output, _ in results], recurrence.dim), None
-    return torch.cat(results, recurrence.dim)
+        function = functools.partial(_call_kernel, getattr(operations, recurrence.kernel), options)
+    if boundaries.branches:
+        can_resume = bool(recurrence.initial_state)
+        output = boundaries.branches.scan(function, inputs, dim=recurrence.dim, can_resume=can_resume)
+    else:
+        output, _ = function(boundaries.sequences, inputs, [])
+    # Delta rules always return a final state too, but only generation reads it.
+    return (output, None) if recurrence.kernel or kwargs.get(recurrence.final_state) else output
 
 
-def _call_kernel(kernel: Callable[..., Any], boundaries: _Boundaries, *inputs: Tensor, **options: Any) -> Any:
-    """Calls a delta rule of flash-linear-attention with the arguments of Transformers' function."""
+def _scan_each(
+    recurrence: _Recurrence,
+    scan: Callable[..., Any],
+    options: Mapping[int | str, Any],
+    call: ScanCall,
+    inputs: Sequence[Tensor],
+    initial_states: Sequence[Tensor],
+) -> tuple[Tensor, Sequence[Tensor]]:
+    """A ScanFunction that calls Transformers' function for each sequence. `options` are its other arguments."""
+    outputs = []
+    final_states = []
+    for index, parts in enumerate(zip(*(tensor.split(call.lengths, recurrence.dim) for tensor in inputs), strict=True)):
+        arguments = {**options, **dict(zip(recurrence.inputs, parts, strict=True))}
+        arguments[recurrence.final_state] = call.returns_states
+        if initial_states:
+            arguments[recurrence.initial_state] = initial_states[index]
+        positional = [arguments[key] for key in sorted(key for key in arguments if isinstance(key, int))]
+        result = scan(*positional, **{key: value for key, value in arguments.items() if isinstance(key, str)})
+        outputs.append(result[0] if isinstance(result, tuple) else result)
+        if call.returns_states:
+            final_states.append(result[1])
+    return torch.cat(outputs, recurrence.dim), final_states
+
+
+def _call_kernel(
+    kernel: Callable[..., Any],
+    options: Mapping[int | str, Any],
+    call: ScanCall,
+    inputs: Sequence[Tensor],
+    initial_states: Sequence[Tensor],
+) -> tuple[Tensor, Sequence[Tensor]]:
+    """A ScanFunction that calls a delta rule of flash-linear-attention once for all sequences."""
+    query, key, value, decay, beta = inputs
     try:
-        return kernel(
-            *inputs,
-            g=options["g"],
-            beta=options["beta"],
+        output, final_states = kernel(
+            query,
+            key,
+            value,
+            g=decay,
+            beta=beta,
+            initial_state=torch.cat(list(initial_states)) if initial_states else None,
+            output_final_state=call.returns_states,
             use_qk_l2norm_in_kernel=options["use_qk_l2norm_in_kernel"],
-            cu_seqlens=boundaries.cu_seqlens,
-            cu_seqlens_cpu=boundaries.cu_seqlens_cpu,
+            cu_seqlens=call.cu_seqlens,
+            cu_seqlens_cpu=call.cu_seqlens_cpu,
         )
     except Exception as error:  # keeps its type: gradient checkpointing and the out-of-memory advice depend on it
         error.add_note("flash-linear-attention's kernel failed. With attention=segments, raylm doesn't use it.")
         raise
+    return output, final_states.split(1) if call.returns_states else []
 
 
 def _fits_kernel(query: Tensor) -> bool:
