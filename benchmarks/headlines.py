@@ -76,6 +76,18 @@ HEADLINES = (
         "here and in DPO and GRPO, also needs a GPU.",
     ),
     Headline(
+        title="Hybrid model",
+        workload="14M Qwen 3.5, the same tool calls",
+        script="sft_throughput-hybrid",
+        quantity="conversations/s, tool-calls",
+        better="higher",
+        other="TRL",
+        measured="This is the same comparison, with linear attention in three of four blocks.",
+        depends_on_cpu="partly",
+        reason="raylm computes as few tokens as it does for the Llama, on any device. On a CPU, both sides use "
+        "Transformers' PyTorch code for linear attention instead of a kernel.",
+    ),
+    Headline(
         title="DPO",
         workload="45M Llama, real preference pairs",
         script="alignment_vs_trl",

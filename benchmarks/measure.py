@@ -48,6 +48,7 @@ RUNS = {
     "whole_command": "--data DATA/llamafactory-demo/alpaca_en_demo.json --rounds 3 --other-rounds 1",
     "lora_memory": "--data DATA/llamafactory-demo/alpaca_en_demo.json --rounds 3",
     "sft_throughput": "--precision fp32 --rounds 3 --model 12m --keep-memory",
+    "sft_throughput-hybrid": "--architecture hybrid --precision fp32 --rounds 3 --model 12m --keep-memory",
     "alignment_vs_trl": "--objective dpo --rounds 3 --steps 2 --pairs 4 --keep-memory",
     "grpo_vs_trl": "--rounds 3",
     "lisa_memory": "--rounds 3 --steps 6 --interval-steps 1 --tokens 256",
@@ -67,7 +68,8 @@ RUNS = {
     "gpu_estimate": "",
     "data_pipeline": "",
 }
-"""Arguments of each script, in the order of the page. DATA is the folder in RAYLM_SHARED."""
+"""Arguments of each script, in the order of the page. DATA is the folder in RAYLM_SHARED. A script's second run
+is named SCRIPT-VARIANT."""
 OPTIONAL_DATA = ("alignment_vs_trl", "lisa_memory", "tokenizing")
 """Scripts that invent their data without RAYLM_SHARED. The page has only their results on real data."""
 MARGIN = 1.05
@@ -124,7 +126,7 @@ from one short round, so they're noisy.
 def measure(name: str, commit: str) -> bool:
     """Runs a script and stores the last line that it prints. Returns False if the script fails."""
     arguments = [word.replace("DATA", DATA) for word in RUNS[name].split()]
-    command = [sys.executable, f"benchmarks/{name}.py", *arguments]
+    command = [sys.executable, f"benchmarks/{get_script(name)}", *arguments]
     started = time.monotonic()
     print(*command[1:], flush=True)
     line = ""
@@ -143,6 +145,16 @@ def measure(name: str, commit: str) -> bool:
     }
     store_result(name, found)
     return True
+
+
+def get_script(name: str) -> str:
+    """Returns the file name of a run's script."""
+    return f"{name.partition('-')[0]}.py"
+
+
+def format_heading(name: str) -> str:
+    """Returns the heading of a run's results, such as `sft_throughput.py hybrid`."""
+    return f"{get_script(name)} {name.partition('-')[2]}".rstrip()
 
 
 def store_result(name: str, result: dict[str, Any]) -> None:
@@ -193,13 +205,13 @@ def page() -> str:
     """Returns the text of docs/benchmarks.md: the comparisons of HEADLINES, and then the result of each script."""
     results = stored_results()
     parts = [INTRODUCTION, *describe_headlines(results), *describe_real_size(), MODEL_RATES, GPU_ESTIMATE, DETAILS]
-    if missing := [f"`{name}.py`" for name in RUNS if name not in results]:
+    if missing := [f"`{format_heading(name)}`" for name in RUNS if name not in results]:
         parts.append(f"Not measured yet: {', '.join(missing)}.\n")
     for name, stored in results.items():
-        script = ast.get_docstring(ast.parse((ROOT / f"benchmarks/{name}.py").read_text())) or ""
+        script = ast.get_docstring(ast.parse((ROOT / "benchmarks" / get_script(name)).read_text())) or ""
         origin = "Measured on commit {commit}, {date}, {machine}.".format(**stored)
         arguments = f" Arguments: `{stored['arguments']}`" if stored["arguments"] else ""
-        parts.append(f"### {name}.py\n\n{script.splitlines()[0]} {origin}{arguments}\n")
+        parts.append(f"### {format_heading(name)}\n\n{script.splitlines()[0]} {origin}{arguments}\n")
         parts += ["\n".join(table) + "\n" for table in tables(stored["result"])]
     return "\n".join(parts)
 
@@ -255,7 +267,8 @@ def describe_headlines(results: dict[str, dict[str, Any]]) -> list[str]:
             measured_on = stored["date"]
         row = [headline.title, headline.workload, headline.quantity, *cells, headline.depends_on_cpu, measured_on]
         table += f"| {' | '.join(row)} |\n"
-        link = f" [Details](#{headline.script}py)" if headline.script in results else ""
+        anchor = format_heading(headline.script).replace(".", "").replace(" ", "-")
+        link = f" [Details](#{anchor})" if headline.script in results else ""
         notes.append(f"- **{headline.title}.** {headline.measured} {headline.reason}{link}\n")
     return [table, "".join(notes)]
 

@@ -1,6 +1,6 @@
 """Compares supervised fine-tuning in raylm and TRL on three generated datasets: computed tokens and speed.
 
-    python benchmarks/sft_throughput.py [--dataset NAME] [--only tokens|speed] [--model 12m] [--rounds 3]
+    python benchmarks/sft_throughput.py [--dataset NAME] [--only tokens|speed] [--model 12m] [--architecture hybrid]
 
 The datasets (sft_data.py) are short tool calls that share a tool list, long agent conversations that share a policy and
 a tool list, and questions that share nothing. Like Qwen3's, the chat template rewrites earlier turns. Both sides put
@@ -14,7 +14,9 @@ token limit per micro-batch. Both use no padding, fused AdamW, no gradient check
 Each side has its own process, and they take turns (rounds.py).
 
 The model is a Llama with random weights and a small vocabulary. A real vocabulary would make the output layer most of
-so small a model, and on a CPU only raylm skips that layer for prompts. The last line of stdout is one JSON object.
+so small a model, and on a CPU only raylm skips that layer for prompts. The hybrid is a Qwen 3.5 of the same
+width and depth, with linear attention in three of four blocks. On a CPU, both sides run it with Transformers' PyTorch
+code, in which TRL's packed conversations also share a state. The last line of stdout is one JSON object.
 """
 
 import argparse
@@ -89,24 +91,37 @@ class EpochClock:
             self.seconds = 0.0
 
 
-def save_model(size: str, folder: Path) -> None:
-    """Saves a Llama with random weights, and the tokenizer."""
+def save_model(size: str, architecture: str, folder: Path) -> None:
+    """Saves a model with random weights, and the tokenizer."""
     import torch
-    from transformers import LlamaConfig, LlamaForCausalLM
+    from transformers import AutoConfig, AutoModelForCausalLM
 
     hidden_size, num_blocks = MODELS[size]
-    config = LlamaConfig(
+    num_heads = max(4, hidden_size // 64)
+    settings_by_architecture = {
+        "llama": {"model_type": "llama"},
+        "hybrid": {  # linear attention has Qwen3.5-9B's head size and proportions
+            "model_type": "qwen3_5_text",
+            "linear_key_head_dim": 128,
+            "linear_value_head_dim": 128,
+            "linear_num_key_heads": max(1, hidden_size // 256),
+            "linear_num_value_heads": max(1, hidden_size // 128),
+        },
+    }
+    config = AutoConfig.for_model(
+        **settings_by_architecture[architecture],
         vocab_size=VOCAB_SIZE,
         hidden_size=hidden_size,
         intermediate_size=hidden_size * 11 // 4,
         num_hidden_layers=num_blocks,
-        num_attention_heads=max(4, hidden_size // 64),
+        num_attention_heads=num_heads,
         num_key_value_heads=max(1, hidden_size // 256),
+        head_dim=hidden_size // num_heads,
         max_position_embeddings=16384,
         tie_word_embeddings=True,
     )
     torch.manual_seed(0)
-    LlamaForCausalLM(config).save_pretrained(folder)
+    AutoModelForCausalLM.from_config(config).save_pretrained(folder)
     save_tokenizer(folder)
 
 
@@ -256,6 +271,7 @@ def main() -> None:
     parser.add_argument("--dataset", choices=DATASETS, help="default: all three")
     parser.add_argument("--only", choices=["tokens", "speed"], help="default: both")
     parser.add_argument("--model", choices=MODELS, default="12m")
+    parser.add_argument("--architecture", choices=["llama", "hybrid"], default="llama")
     parser.add_argument("--precision", choices=["fp32", "bf16"], default="fp32", help="for both sides")
     parser.add_argument("--rounds", type=int, default=NUM_ROUNDS)
     parser.add_argument("--keep-memory", action="store_true", help="both sides reuse freed memory, as on a GPU")
@@ -273,7 +289,7 @@ def main() -> None:
             )
             SIDES[name](setup)
         else:
-            save_model(options.model, Path(scratch))
+            save_model(options.model, options.architecture, Path(scratch))
             print(json.dumps(compare(options, Path(scratch))))
 
 

@@ -1,4 +1,4 @@
-"""Checks a packed training pass through flash-linear-attention's real kernels, which Triton interprets on the CPU.
+"""Checks a prefix tree's gradients with flash-linear-attention's real kernels, which Triton interprets on the CPU.
 
 The reference is Transformers' plain PyTorch code, one sequence at a time. Both use fp32, because the interpreter has no
 bf16 arithmetic. Argument: the kernel's name. TRITON_INTERPRET=1 must be set before Triton is imported.
@@ -11,11 +11,14 @@ from unittest import mock
 import numpy as np
 import torch
 import triton.language as tl
+from transformers.modeling_utils import ALL_ATTENTION_FUNCTIONS
 from triton.runtime import autotuner, interpreter
 
 from raylm.data.batching.batch import collate
 from raylm.models.attention import state_space
+from raylm.models.attention.packed import VARLEN, register_segments
 from raylm.objectives.module import LossModule
+from tests.data.trees import grow_tree
 from tests.support.families import LINEAR, OTHER_FAMILIES, build_random_model
 
 QWEN_HEADS = {
@@ -34,9 +37,9 @@ MODELS = {
     "chunk_gated_delta_rule": ("qwen3_5_text", LINEAR | QWEN_HEADS),
     "chunk_kda": ("kimi_linear", OTHER_FAMILIES["kimi_linear"] | KIMI_LAYER),
 }
-LENGTHS = (5, 80, 1)
-"""The kernels work in chunks of 64 tokens, so the second sequence carries its state into another chunk."""
-TOLERANCE = 1e-3
+SHAPE = ((0, 0, 75), (0, 3, 4), (0, 70, 2), (0, 0, 1))
+"""Two roots, and two forks with a saved state. Between the forks, the state crosses into another chunk of 64 tokens."""
+TOLERANCE = 1e-4
 
 
 def patch_interpreter() -> None:
@@ -76,12 +79,14 @@ def main() -> None:
     patch_interpreter()
     state_space._fits_kernel = lambda query: True
     operations = state_space._import_fla()
-    rows = [np.random.default_rng(length).integers(1, 64, length) for length in LENGTHS]
-    module = LossModule(build_model(kernel, "sdpa")).train()
+    rows = [row.astype(np.int64) for row in grow_tree(SHAPE, np.random.default_rng(0))]
+    # A tree needs `segments` on a CPU. Under another name, it doesn't turn the kernels off.
+    ALL_ATTENTION_FUNCTIONS.register(VARLEN, ALL_ATTENTION_FUNCTIONS[register_segments()])
+    module = LossModule(build_model(kernel, VARLEN)).train()
     with mock.patch.object(operations, kernel, wraps=getattr(operations, kernel)) as spy:
-        loss = module(collate(rows, [np.ones(len(row), bool) for row in rows]))[0]
+        loss = module(collate(rows, [np.ones(len(row), bool) for row in rows], as_tree=True))[0]
         loss.backward()
-    spy.assert_called_once()
+    assert any(call.kwargs["initial_state"] is not None for call in spy.call_args_list)
 
     reference = build_model(kernel, "eager")
     with mock.patch.object(interpreter.InterpretedFunction, "run", side_effect=AssertionError("not the reference")):

@@ -57,6 +57,7 @@ def test_the_kernels_of_linear_attention_have_the_arguments_that_raylm_passes(ke
     names = list(inspect.signature(getattr(_import_fla(), kernel)).parameters)
     assert names[:3] == ["q", "k", "v"]
     assert {"g", "beta", "use_qk_l2norm_in_kernel", "cu_seqlens", "cu_seqlens_cpu"} <= set(names)
+    assert {"initial_state", "output_final_state"} <= set(names)
 
 
 def test_qwen_3_5_runs_on_a_cpu_although_its_kernels_are_installed(published: Published) -> None:

@@ -16,6 +16,7 @@ from raylm.models.prepare import compile_blocks
 from raylm.objectives.module import LossModule
 from raylm.utils.device import autocast
 from tests.data.trees import EVERY_CASE, TREE_SHAPES, TreeShape, count_distinct_prefixes, grow_tree
+from tests.support.families import LINEAR, MAMBA, OTHER_FAMILIES
 from tests.support.probe import start_probe
 
 SHAPE: dict[str, Any] = {
@@ -44,8 +45,24 @@ FEATURES: dict[str, dict[str, Any]] = {
     },
     "sinks": {"model_type": "gpt_oss", "sliding_window": 6, "num_local_experts": 2, "num_experts_per_tok": 2},
 }
+RECURRENT: dict[str, dict[str, Any]] = {
+    "gated delta": {"model_type": "qwen3_5_text", **LINEAR, "linear_key_head_dim": 32, "linear_value_head_dim": 32},
+    "kimi delta": {"model_type": "kimi_linear", **OTHER_FAMILIES["kimi_linear"], "linear_head_dim": 32},
+    "mamba 1": {
+        "model_type": "jamba",
+        **OTHER_FAMILIES["jamba"],
+        "mamba_d_state": 16,
+        "mamba_dt_rank": 16,
+        "num_experts": 1,
+    },
+    "mamba 2": {"model_type": "bamba", **MAMBA, "mamba_d_head": 16, "attn_layer_indices": [1]},
+    "convolution": {"model_type": "lfm2", **OTHER_FAMILIES["lfm2"]},
+}
+"""One model for each of Transformers' functions that mix tokens."""
 TOLERANCE = {"fp32": 1e-4, "bf16": 0.05}
 """Of the norm of a difference, relative. bf16 causes up to 0.03."""
+RECURRENT_TOLERANCE = TOLERANCE | {"bf16": 0.15}
+"""Recurrent models are more sensitive to rounding, with or without a tree."""
 
 
 def make_sequences(shape: TreeShape = EVERY_CASE, seed: int = 0) -> tuple[list[np.ndarray], list[np.ndarray]]:
@@ -56,16 +73,20 @@ def make_sequences(shape: TreeShape = EVERY_CASE, seed: int = 0) -> tuple[list[n
 
 
 def build_module(feature: str, attention: str, device: torch.device, **changes: Any) -> LossModule:
-    """Returns a model of FEATURES, always with the same weights."""
+    """Returns a model of FEATURES or RECURRENT, always with the same weights."""
     torch.manual_seed(0)
-    config = AutoConfig.for_model(**SHAPE | FEATURES[feature] | changes)
+    config = AutoConfig.for_model(**SHAPE | (FEATURES | RECURRENT)[feature] | changes)
     model = AutoModelForCausalLM.from_config(config, attn_implementation=resolve_attention(attention, device))
+    for name, parameter in model.named_parameters():
+        if name.endswith("A_log"):  # as in a trained model, the state then lasts for many tokens
+            parameter.data.fill_(-4)
     return LossModule(model.to(device)).train()
 
 
 def check_random_trees(feature: str, attention: str, device: torch.device, option: str = "", *, num_trees: int) -> None:
     """Checks each token's loss, all gradients and the number of computed tokens. option: checkpointing or compile."""
     precision = "fp32" if device.type == "cpu" else "bf16"
+    tolerance = (RECURRENT_TOLERANCE if feature in RECURRENT else TOLERANCE)[precision]
     reference = build_module(feature, "eager", torch.device("cpu")).model
     module = build_module(feature, attention, device)
     if option == "checkpointing":
@@ -89,11 +110,11 @@ def check_random_trees(feature: str, attention: str, device: torch.device, optio
             loss = module(collate(sequences, masks, as_tree=True).to(device))
         loss.backward()
         assert computed[-1] == count_distinct_prefixes(sequences)
-        assert _measure_error(module.objective.losses, expected) < TOLERANCE[precision]
+        assert _measure_error(module.objective.losses, expected) < tolerance
         for name, parameter in reference.named_parameters():
-            if precision == "bf16" and name.endswith("router.bias"):
+            if precision == "bf16" and name.endswith(("router.bias", "A_log", "dt_bias")):
                 continue  # its terms nearly cancel, so rounding dominates even without a tree
-            assert _measure_error(module.model.get_parameter(name).grad, parameter.grad) < TOLERANCE[precision], name
+            assert _measure_error(module.model.get_parameter(name).grad, parameter.grad) < tolerance, name
 
     check()
 

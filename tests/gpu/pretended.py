@@ -309,24 +309,32 @@ def flex(query, key, value, training=False, *, score_mod, block_mask=None, scale
     return (scores.softmax(-1) @ z).to(query.dtype), AuxOutput(lse=scores.logsumexp(-1), max_scores=None)
 
 
-def gated_delta_rule(q, k, v, g, beta, *, use_qk_l2norm_in_kernel, cu_seqlens, cu_seqlens_cpu):
+def gated_delta_rule(
+    q, k, v, g, beta, *, initial_state, output_final_state, use_qk_l2norm_in_kernel, cu_seqlens, cu_seqlens_cpu
+):
     """chunk_gated_delta_rule of fla-core 0.6: its conditions, and the recurrence of arXiv:2412.06464, equation 10."""
     assert all(one.is_cuda and one.dtype in (torch.float16, torch.bfloat16) for one in (q, k, v))
     assert len(q) == 1 and q.shape[-1] <= 256 and g.shape == beta.shape == v.shape[:3] and use_qk_l2norm_in_kernel
     assert cu_seqlens.is_cuda and not cu_seqlens_cpu.is_cuda and cu_seqlens.dtype == torch.int64
     assert cu_seqlens.elem.tolist() == cu_seqlens_cpu.tolist() and cu_seqlens_cpu[-1] == q.shape[1]
-    starts = set(cu_seqlens_cpu.tolist())
+    starts = cu_seqlens_cpu.tolist()
+    assert initial_state is None or (len(initial_state), initial_state.dtype) == (len(starts) - 1, torch.float32)
     outputs = []
+    final_states = []
     with torch.autocast("cuda", enabled=False):
         queries, keys = (one[0].float() * (one[0].float().square().sum(-1, True) + 1e-6).rsqrt() for one in (q, k))
         tokens = zip(*(one.unbind() for one in (queries, keys, v[0].float(), g[0].exp(), beta[0].float())), strict=True)
         for token, (query, key, value, decay, rate) in enumerate(tokens):
             if token in starts:
-                state = key.new_zeros(*key.shape, value.shape[-1])
+                zeros = key.new_zeros(*key.shape, value.shape[-1])
+                state = zeros if initial_state is None else initial_state[len(final_states)]
             state = state * decay[:, None, None]
             state = state + key[:, :, None] * (rate[:, None, None] * (value[:, None] - key[:, None] @ state))
             outputs.append((query[:, None] @ state)[:, 0])
-    return (torch.stack(outputs)[None] * q.shape[-1] ** -0.5).to(v.dtype), None
+            if token + 1 in starts:
+                final_states.append(state)
+    output = (torch.stack(outputs)[None] * q.shape[-1] ** -0.5).to(v.dtype)
+    return output, torch.stack(final_states) if output_final_state else None
 
 
 FLA = types.SimpleNamespace(chunk_gated_delta_rule=gated_delta_rule)

@@ -269,6 +269,7 @@ def compare_prefix_trees(rank: int, world_size: int, attention: str, feature: st
         ("varlen", "plain", ""),
         ("varlen", "latent", ""),
         ("varlen", "window", "checkpointing"),
+        ("varlen", "gated delta", ""),
         ("flash_attention_2", "plain", "checkpointing"),
         ("flash_attention_2", "softcap", ""),
         ("segments", "sinks", ""),

@@ -26,6 +26,7 @@ from tests.gpu.pretended_ranks import NEEDS_CPU_BUILD, PretendedRanks
 from tests.optim import own
 from tests.support.gradient_check import advise
 from tests.support.gradient_faults import AGREE, record_messages
+from tests.support.probe import start_probe
 from tests.support.published_models import Published
 from tests.support.ranks import Ranks
 from tests.support.tiny_model import build_tiny_model
@@ -164,6 +165,24 @@ def test_a_kernel_with_wrong_gradients_stops_the_run_with_advice_that_works(
     assert attention == "attention=segments"
     [result] = process.run(1, train, qwen, tmp_path / "advised", halve_gradients, attention)
     assert result["kernel calls"] == 0
+
+
+def share_with_kernel(rank: int, world_size: int, *, drops_states: bool) -> bool:
+    from tests.gpu.prefix_trees import build_module
+    from tests.gpu.pretended import FLA, GPU, gated_delta_rule, pretended_gpu
+
+    def call(*args: Any, initial_state: Any, **options: Any) -> Any:
+        return gated_delta_rule(*args, initial_state=None if drops_states else initial_state, **options)
+
+    with pretended_gpu(), mock.patch.object(FLA, "chunk_gated_delta_rule", call):
+        probe = start_probe(build_module("gated delta", "varlen", GPU), "bf16")
+        probe.check_attention(packing=True)  # without sharing, the kernel is right
+        return probe.can_share_prefixes()
+
+
+def test_a_kernel_that_ignores_initial_states_turns_sharing_off(process: Ranks) -> None:
+    assert process.run(1, partial(share_with_kernel, drops_states=False)) == [True]
+    assert process.run(1, partial(share_with_kernel, drops_states=True)) == [False]
 
 
 def merge_on_gpu(rank: int, world_size: int, model: Path, settings: list[str]) -> None:

@@ -16,7 +16,7 @@ from raylm.errors import ModelError
 from raylm.models.attention.packed import ATTENTIONS, FLASH
 from raylm.models.vocabulary import NEW_TOKENS_KEY
 from tests.gpu.offloading import check_offloaded_run
-from tests.gpu.prefix_trees import check_random_trees
+from tests.gpu.prefix_trees import RECURRENT, check_random_trees
 from tests.support.gradient_faults import AGREE, FAULTS, plant_fault, record_messages
 from tests.support.tiny_model import build_large_score_model, build_tiny_model
 from tests.trainer.support import PairRows, Rows, make_config, run_in_process
@@ -103,7 +103,7 @@ def test_attention(attention: str, tmp_path: Path) -> None:
     ("attention", "feature"),
     [
         ("segments", "sinks"),
-        *product(["varlen"], ["plain", "window"]),
+        *product(["varlen"], ["plain", "window", *RECURRENT]),
         *product(FLASH, ["plain", "window", "softcap"]),
     ],
 )

@@ -1,33 +1,31 @@
 """Which models can share prefixes. tests/models/attention/test_prefixes.py compares their gradients."""
 
+from typing import Any
+
 import pytest
 import torch
-from transformers import AutoConfig, AutoModelForCausalLM
 
-from raylm.models.attention.packed import SEGMENTS, resolve_attention
 from raylm.objectives.module import LossModule
+from raylm.objectives.probe import find_model_obstacle
 from tests.gpu.prefix_trees import build_module
+from tests.support.families import EXPERTS, build_random_model
 from tests.support.probe import start_probe
 
 CPU = torch.device("cpu")
 
 
-def test_a_model_with_convolutions_cannot_share() -> None:
-    config = AutoConfig.for_model(
-        "lfm2",
-        vocab_size=300,
-        hidden_size=32,
-        intermediate_size=64,
-        num_hidden_layers=2,
-        num_attention_heads=4,
-        num_key_value_heads=2,
-        layer_types=["conv", "full_attention"],
-        initializer_range=0.002,  # the convolution changes the outputs by less than the tolerance
-    )
-    config._attn_implementation = resolve_attention("segments", CPU)
-    module = LossModule(AutoModelForCausalLM.from_config(config))
-    assert config._attn_implementation == SEGMENTS
-    assert not start_probe(module, "bf16").can_share_prefixes()
+def test_a_hybrid_model_shares() -> None:
+    assert start_probe(build_module("gated delta", "segments", CPU)).can_share_prefixes()
+
+
+@pytest.mark.parametrize(
+    ("family", "settings"),
+    [("recurrent_gemma", {"lru_width": 32, "num_hidden_layers": 3}), ("minimax", EXPERTS)],
+    ids=["its own convolution", "no convolution"],
+)
+def test_unknown_recurrent_layers_prevent_sharing(family: str, settings: dict[str, Any]) -> None:
+    module = LossModule(build_random_model(family, settings))
+    assert find_model_obstacle(module.model, 64) == "this model's recurrent layers"
 
 
 @pytest.mark.parametrize(("attention", "expected"), [("segments", True), ("sdpa", False), ("eager", False)])

@@ -47,9 +47,10 @@ def test_the_chart_has_every_workload_and_counts_less_time_as_better() -> None:
 def test_a_linked_figure_is_a_stored_ratio() -> None:
     """Covers links to a script's results whose text starts with a factor or a percentage."""
     text = "".join(file.read_text() for file in [measure.ROOT / "README.md", *measure.ROOT.glob("docs/*.md")])
-    quotes = re.findall(r"\[([\d.]+[\u00d7%])[^\]]*\]\((?:docs/)?benchmarks\.md#(\w+)py\)", text)
+    quotes = re.findall(r"\[([\d.]+[\u00d7%])[^\]]*\]\((?:docs/)?benchmarks\.md#(\w+)py(-\w+)?\)", text)
     assert quotes
-    for figure, script in quotes:
+    for figure, name, variant in quotes:
+        script = name + variant
         assert script not in measure.list_unmeasured()
         stored = set()
         for sides in measure.stored_results()[script]["result"]["rounds"].values():

@@ -24,7 +24,7 @@ from raylm.training.data.datasets import PreparedData, prepare_data
 from raylm.training.data.idle_workers import warn_about_idle_workers
 from raylm.training.data.steps import choose_steps, plan_order
 from raylm.training.resolve import resolve
-from tests.support.families import build_family
+from tests.support.families import LINEAR, build_family
 from tests.support.history import connect
 from tests.support.in_process import train
 from tests.support.ranks import Ranks
@@ -227,7 +227,7 @@ def test_the_advice_for_a_model_that_cannot_share_works_with_tool_calls(
     advice: str, configure: Configure, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     config = configure()
-    warn_about_split_turns(config, prepare(config).table, "recurrent layers")
+    warn_about_split_turns(config, prepare(config).table, "attention=sdpa")
     assert advice in caplog.text
     call = {"type": "function", "function": {"name": "add", "arguments": {"x": 1}}}
     exchange = [
@@ -250,6 +250,20 @@ def test_kto_shares_only_what_its_rows_have_in_common(system: str, configure: Co
     trees, plain = (train(configure(*settings, f"model.attention={name}")).run_dir for name in ("segments", "eager"))
     assert_same_run(trees, plain)
     assert (read_curve(trees, "train/computed_tokens") < read_curve(trees, "train/tokens")) == bool(system)
+
+
+def test_a_hybrid_model_shares_in_dpo_as_planned(configure: Configure, tmp_path: Path) -> None:
+    model = build_family(
+        tmp_path / "model", "qwen3_5_text", intermediate_size=48, head_dim=8, num_key_value_heads=2, **LINEAR
+    )
+    rows = ({"prompt": "9" * 40 + str(n), "chosen": f"{n}!", "rejected": f"{n}?"} for n in range(4))
+    (tmp_path / "pairs.jsonl").write_text("\n".join(map(json.dumps, rows)))
+    settings = ["objective.name=dpo", *(f"data.{name}={tmp_path}/pairs.jsonl" for name in ("train", "eval"))]
+    settings += [f"model.path={model}", "training.global_batch_size=2"]
+    trees, plain = (train(configure(*settings, f"model.attention={name}")).run_dir for name in ("segments", "eager"))
+    assert_same_run(trees, plain)
+    plan = raylm.plan(configure(*settings), tokens_per_second=1000)
+    assert plan.computed_tokens == sum(read_curve(trees, "train/computed_tokens")) < plan.tokens / 2
 
 
 class CountSequences(Callback):
