@@ -95,7 +95,7 @@ def check_random_trees(feature: str, attention: str, device: torch.device, optio
         compile_blocks(module.model)
     assert start_probe(module, precision).can_share_prefixes()
     computed = []
-    module.model.model.norm.register_forward_hook(lambda *call: computed.append(call[-1].shape[1]))
+    module.model.get_input_embeddings().register_forward_hook(lambda *call: computed.append(call[-1].shape[1]))
 
     @settings(max_examples=num_trees, deadline=None, derandomize=True, phases=[Phase.explicit, Phase.generate])
     @given(TREE_SHAPES.map(lambda shape: [(0, 0, 20), *shape]), st.integers(0, 99))

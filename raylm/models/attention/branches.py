@@ -24,9 +24,6 @@ from torch.utils.checkpoint import checkpoint
 from raylm.models.attention.prefixes import copy_tokens, group_by_size
 from raylm.utils.device import copy_to_device
 
-CHUNK_TOKENS = 64
-"""Linear attention works in chunks of this many tokens, and has a state for each. Saved states are no closer."""
-
 
 @dataclass(frozen=True, slots=True)
 class ScanCall:
@@ -89,7 +86,7 @@ class Branches:
         self._prefixes = [path[:-length] for path, length in zip(paths, branch_lengths, strict=True)]
         self._device = device
         self._contexts: dict[int, tuple[Tensor, Tensor]] = {}
-        self._plans: dict[bool, tuple[list[_Group], Tensor]] = {}
+        self._plans: dict[tuple[int, bool], tuple[list[_Group], Tensor]] = {}
 
     def fill_gaps(self, spaced: Tensor, states: Tensor, gap: int) -> None:
         """Copies the end of each branch's prefix into the gap before it, for a convolution to read.
@@ -106,17 +103,21 @@ class Branches:
         targets, positions = self._contexts[gap]
         spaced.index_copy_(2, targets, copy_tokens(states, positions, dim=2))
 
-    def scan(self, function: ScanFunction, inputs: Sequence[Tensor], *, dim: int, can_resume: bool) -> Tensor:
+    def scan(
+        self, function: ScanFunction, inputs: Sequence[Tensor], *, dim: int, chunk_size: int, can_resume: bool
+    ) -> Tensor:
         """Returns a recurrence's output for each of the tree's tokens, as if it had scanned the token's whole path.
 
         Args:
             function: It's kept until the backward pass, so it shouldn't hold on to large tensors.
             inputs: Each has a batch size of 1, and the tree's tokens in dimension `dim`, as the output does.
+            chunk_size: `function` pads sequences to whole chunks, and has a state for each. Saved states are no closer.
             can_resume: Whether `function` takes initial states.
         """
-        if can_resume not in self._plans:
-            self._plans[can_resume] = self._plan_groups(self._cut_paths(can_resume=can_resume))
-        groups, order = self._plans[can_resume]
+        if (chunk_size, can_resume) not in self._plans:
+            spans = self._cut_paths(chunk_size, can_resume=can_resume)
+            self._plans[chunk_size, can_resume] = self._plan_groups(spans, chunk_size)
+        groups, order = self._plans[chunk_size, can_resume]
         states: dict[int, Tensor] = {}
         outputs = []
         for group in groups:
@@ -127,7 +128,7 @@ class Branches:
             states.update(zip(group.saved, saved, strict=True))
         return torch.cat(outputs, dim).index_select(dim, order)
 
-    def _cut_paths(self, *, can_resume: bool) -> list[_Span]:
+    def _cut_paths(self, chunk_size: int, *, can_resume: bool) -> list[_Span]:
         """Returns spans that cover the tree, each after its parent."""
         is_fork = np.zeros(sum(self._lengths), bool)
         is_fork[[prefix[-1] for prefix in self._prefixes if len(prefix)]] = can_resume
@@ -138,7 +139,7 @@ class Branches:
             num_ancestors = 0
             for end in (np.flatnonzero(is_fork[path[:-1]]) + 1).tolist():
                 # The first fork always gets a state, so that the startup checks' short trees test resuming too.
-                if parent is None or end - start >= CHUNK_TOKENS:
+                if parent is None or end - start >= chunk_size:
                     spans[int(path[end - 1])] = _Span(path[start:end], parent, num_ancestors)
                     start = end
                     parent = int(path[end - 1])
@@ -146,11 +147,11 @@ class Branches:
             spans[int(path[-1])] = _Span(path[start:], parent, num_ancestors)
         return sorted(spans.values(), key=attrgetter("num_ancestors"))
 
-    def _plan_groups(self, spans: Sequence[_Span]) -> tuple[list[_Group], Tensor]:
+    def _plan_groups(self, spans: Sequence[_Span], chunk_size: int) -> tuple[list[_Group], Tensor]:
         """Returns the groups, and where each of the tree's tokens is among their outputs."""
         num_tokens = sum(self._lengths)
         parents = {span.parent for span in spans}
-        sizes = [CHUNK_TOKENS * math.ceil(len(span.tokens) / CHUNK_TOKENS) for span in spans]
+        sizes = [chunk_size * math.ceil(len(span.tokens) / chunk_size) for span in spans]
         groups = []
         covered = np.empty(0, np.int64)
         for members in group_by_size(spans, sizes, max_size=num_tokens):

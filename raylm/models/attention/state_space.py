@@ -37,6 +37,8 @@ logger = logging.getLogger(__name__)
 
 CONVOLUTION = "causal_conv1d_fn"
 _MAX_KERNEL_HEAD_DIM = 256
+_DEFAULT_CHUNK_SIZE = 64
+"""The tokens that a delta rule scans at once. Mamba 2 layers pass their own number."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -246,8 +248,11 @@ def _scan(recurrence: _Recurrence, installed: Callable[..., Any], *args: Any, **
     if recurrence.kernel and boundaries.allows_kernels and _fits_kernel(args[0]) and (operations := _import_fla()):
         function = functools.partial(_call_kernel, getattr(operations, recurrence.kernel), options)
     if boundaries.branches:
+        chunk_size = kwargs.get("chunk_size", _DEFAULT_CHUNK_SIZE)
         can_resume = bool(recurrence.initial_state)
-        output = boundaries.branches.scan(function, inputs, dim=recurrence.dim, can_resume=can_resume)
+        output = boundaries.branches.scan(
+            function, inputs, dim=recurrence.dim, chunk_size=chunk_size, can_resume=can_resume
+        )
     else:
         output, _ = function(boundaries.sequences, inputs, [])
     # Delta rules always return a final state too, but only generation reads it.

@@ -74,12 +74,12 @@ def test_the_comparison_notices_paths_that_lack_their_start(feature: str, monkey
         zip(batch.tree.paths, batch.tree.branch_lengths, strict=True), key=lambda pair: len(pair[0]) - pair[1]
     )
     spans = [branches._Span(path[-length - 50 :], None, 0) for path, length in pairs]
-    monkeypatch.setattr(branches.Branches, "_cut_paths", lambda self, can_resume: spans)
+    monkeypatch.setattr(branches.Branches, "_cut_paths", lambda *args, **kwargs: spans)
     assert measure_error(feature, batch) > 10 * TOLERANCE["fp32"]
 
 
 def test_random_trees_with_many_saved_states(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(branches, "CHUNK_TOKENS", 4)
+    monkeypatch.setattr("raylm.models.attention.state_space._DEFAULT_CHUNK_SIZE", 4)
     check_random_trees("gated delta", "segments", CPU, "checkpointing", num_trees=8)
 
 
@@ -100,7 +100,7 @@ def test_a_recurrence_that_resumes_reads_a_long_history_once(can_resume: bool, e
 
     tree = branches.Branches(batch.tree.branch_lengths.tolist(), batch.tree.paths, CPU)
     values = batch.input_ids[:, batch.tree.computed, None].double()
-    output = tree.scan(add_up, [values], dim=1, can_resume=can_resume)
+    output = tree.scan(add_up, [values], dim=1, chunk_size=64, can_resume=can_resume)
     assert output[0, batch.tree.sources, 0].tolist() == np.concatenate(list(map(np.cumsum, sequences))).tolist()
     assert sum(lengths) == expected
     assert max(lengths) <= batch.num_computed_tokens

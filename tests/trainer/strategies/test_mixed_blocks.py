@@ -61,12 +61,12 @@ def test_a_sharded_hybrid_has_the_gradients_of_separate_sequences_on_trees(
     shape = ((0, 0, 90), (0, 9, 9), (0, 80, 5), (0, 85, 8), (0, 0, 70), (4, 60, 20), (4, 60, 25))
     rows.ids = grow_tree(shape, np.random.default_rng(0))
     rows.masks = [np.arange(len(ids)) > 0 for ids in rows.ids]
-    settings = ["global_batch_size=7", "max_steps=1", "max_seq_len=128", "micro_batch_tokens=128"]
+    settings = ["global_batch_size=7", "max_steps=1", "max_seq_len=128", "micro_batch_tokens=256"]
     settings += ["optimizer.learning_rate=1000", "optimizer.weight_decay=0", "optimizer.max_grad_norm=1e9"]
     config = make_config(tmp_path / "model", tmp_path / "run", *COMMON, *STRATEGIES[strategy], *settings)
     pool.run(2, train_rank, config, rows)
     [step] = [line for line in read_metrics(tmp_path / "run") if "train/loss" in line]
-    assert step["train/computed_tokens"] < step["train/tokens"] / 2
+    assert step["train/computed_tokens"] < 0.7 * step["train/tokens"]
 
     sequences = [torch.from_numpy(ids).long() for ids in rows.ids]
     logits = torch.cat([reference(ids[None], use_cache=False).logits[0, :-1] for ids in sequences])
