@@ -50,7 +50,6 @@ from raylm.tuning.trials import Trial, TrialReport
 from raylm.tuning.walk import RateWalk
 
 OTHER_SEEDS = (1, 2)
-LARGER_BATCH = 4
 SHORT_RUN_STEPS = 60
 SMOLLM2_LAYERS = 30
 GRANITE_MULTIPLIERS = {"q_proj": 1 / 8, "o_proj": 0.263, "output_linear": 0.263}
@@ -120,22 +119,15 @@ def find_chosen(case: Case, default: Settings, store: Store) -> Result | None:
     return store.read(case, replace(default, learning_rate=best_rate))
 
 
-def spread_over_larger_batches(case: Case, default: Settings, store: Store) -> Iterator[Settings]:
-    """Trains on the same examples in fewer steps. It's the cheapest test of the batch, but changes two things."""
-    num_steps = math.ceil(default.num_steps * default.batch_size / LARGER_BATCH)
+def shrink_batch(case: Case, default: Settings, store: Store) -> Iterator[Settings]:
+    """Compares a batch of one with the default, at the same rate and steps."""
+    yield replace(default, batch_size=1)
     yield default
-    yield replace(default, batch_size=LARGER_BATCH, num_steps=num_steps)
 
 
-def enlarge_batch(case: Case, default: Settings, store: Store) -> Iterator[Settings]:
-    """Keeps the rate and the steps. If the batch of one is the cause, this closes the gap to the walk's choice."""
-    yield default
-    yield replace(default, batch_size=LARGER_BATCH)
-
-
-def walk_with_larger_batch(case: Case, default: Settings, store: Store) -> Iterator[Settings]:
-    """Shows whether the best rate grows with the batch."""
-    return walk_rates(case, replace(default, batch_size=LARGER_BATCH), store)
+def walk_with_batch_of_one(case: Case, default: Settings, store: Store) -> Iterator[Settings]:
+    """Shows whether a rate that follows the batch would do as well as a larger batch."""
+    return walk_rates(case, replace(default, batch_size=1), store)
 
 
 def vary_seed(case: Case, default: Settings, store: Store) -> Iterator[Settings]:
@@ -145,18 +137,8 @@ def vary_seed(case: Case, default: Settings, store: Store) -> Iterator[Settings]
         yield replace(default, seed=seed)
 
 
-def vary_chosen_seed(case: Case, default: Settings, store: Store) -> Iterator[Settings]:
-    """Repeats the walk's choice with other seeds, once the walk is finished."""
-    if chosen := find_chosen(case, default, store):
-        yield from vary_seed(case, chosen.settings, store)
-
-
 def drop_width_factor(case: Case, default: Settings, store: Store) -> Iterator[Settings]:
-    """Uses a 7B model's rate.
-
-    At a batch of one, that's nearly the same as scaling the rate by sqrt(batch / 16). Only a larger batch tells the two
-    rules apart, as in the case with 400 rows.
-    """
+    """Uses a 7B model's rate."""
     yield default
     yield replace(default, learning_rate=choose_learning_rate(default.method, "sft", "adamw", width=None))
 
@@ -167,8 +149,9 @@ def cancel_multipliers(case: Case, default: Settings, store: Store) -> Iterator[
     Removing the multipliers instead would break the pretrained model.
     """
     alphas = {layer: round(LoraConfig().alpha / multiplier) for layer, multiplier in GRANITE_MULTIPLIERS.items()}
-    yield default
-    yield replace(default, overrides={"lora.alpha_pattern": alphas})
+    single = replace(default, batch_size=1)  # where its default rate is too high
+    yield single
+    yield replace(single, overrides={"lora.alpha_pattern": alphas})
 
 
 def shorten_interval(case: Case, default: Settings, store: Store) -> Iterator[Settings]:
@@ -180,7 +163,7 @@ def shorten_interval(case: Case, default: Settings, store: Store) -> Iterator[Se
 
 def shorten_interval_in_short_run(case: Case, default: Settings, store: Store) -> Iterator[Settings]:
     """Compares the intervals in a run of 60 steps, where they differ most."""
-    return shorten_interval(case, replace(default, batch_size=LARGER_BATCH, num_steps=SHORT_RUN_STEPS), store)
+    return shorten_interval(case, replace(default, num_steps=SHORT_RUN_STEPS), store)
 
 
 def freeze_embeddings(case: Case, default: Settings, store: Store) -> Iterator[Settings]:
@@ -191,11 +174,11 @@ def freeze_embeddings(case: Case, default: Settings, store: Store) -> Iterator[S
 
 EXPERIMENTS = {
     "walk": Experiment(walk_rates),
-    "batch-same-examples": Experiment(spread_over_larger_batches),
-    "batch-same-steps": Experiment(enlarge_batch),
-    "batch-walk": Experiment(walk_with_larger_batch),
+    "batch": Experiment(shrink_batch),
+    "batch-of-one-walk": Experiment(walk_with_batch_of_one),
+    "full-batch": Experiment(shrink_batch, method="full", model_path=SMOLLM2.path),
+    "lisa-batch": Experiment(shrink_batch, method="lisa", model_path=SMOLLM2.path),
     "seeds": Experiment(vary_seed),
-    "chosen-seeds": Experiment(vary_chosen_seed),
     "width": Experiment(drop_width_factor),
     "multipliers": Experiment(cancel_multipliers, model_path=GRANITE.path),
     "lisa-short-run": Experiment(shorten_interval_in_short_run, method="lisa", model_path=SMOLLM2.path),
@@ -319,6 +302,7 @@ def _describe_trial(result: Result, first: Result | None) -> dict[str, str]:
         "test loss": _format_loss(result.test_loss),
         "exact match": f"{result.accuracy:.1%}",
         "points over the first (95% interval)": _describe_gap(first, result) if first else "",
+        "knowledge quiz": f"{result.quiz.count('1') / len(result.quiz):.1%}" if result.quiz else "",
         "CPU minutes": f"{result.cpu_s / 60:.1f}",
     }
 

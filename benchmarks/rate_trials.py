@@ -6,7 +6,6 @@ write to the same one.
 """
 
 import json
-import math
 import random
 import shutil
 import time
@@ -15,19 +14,20 @@ from pathlib import Path
 from typing import Any
 
 import pandas as pd
+import yaml
 from pydantic import TypeAdapter
 
 import raylm
-from benchmarks.defaults import BANKING, SNIPS, Dataset, read_slots
+from benchmarks.defaults import BANKING, ROOT, SNIPS, Dataset, read_slots
 from benchmarks.measure import machine
-from raylm.config.objective import ObjectiveConfig
+from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.config.trainer import METHODS, LisaConfig
 from raylm.data.snapshots.objects import load_with_objects
 from raylm.errors import DivergenceError
 from raylm.optim.learning_rate import choose_learning_rate
 from raylm.storage.files import write_atomically
-from raylm.training.data.steps import _choose_batch_size, _choose_epochs
+from raylm.training.data.steps import DataSize, build_order, choose_steps_for_size
 from raylm.training.run import run_training
 from raylm.utils.keys import compute_key
 
@@ -76,6 +76,7 @@ class Result:
         validation_loss: Nats per token after the last step, or None if the trial diverged. The same for `test_loss`.
         answers: One character per test row: 1 for an exact match, and 0 otherwise.
         cpu_s: CPU seconds for training and scoring.
+        quiz: Like `answers`, for the quickstart's knowledge quiz. Only SmolLM2 takes it, and older trials lack it.
     """
 
     case: Case
@@ -86,6 +87,7 @@ class Result:
     cpu_s: int
     commit: str
     machine: str
+    quiz: str = ""
 
     @property
     def accuracy(self) -> float:
@@ -131,14 +133,12 @@ CASES = {case.name: case for case in _CASES}
 
 def choose_defaults(case: Case, method: str = "lora") -> Settings:
     """Returns the settings that `raylm train` would choose today."""
-    num_rows = case.num_train_rows
-    batch_size = _choose_batch_size(num_rows, TYPICAL_ROW_TOKENS)
-    num_epochs = _choose_epochs(ObjectiveConfig(), num_rows, batch_size)
-    steps_per_epoch = math.ceil(num_rows / batch_size)
-    num_steps = math.ceil(round(num_epochs * steps_per_epoch, 6))
+    config = load_config(TrainConfig, {"model.path": case.model.path, "data.train": "unused"})
+    steps = choose_steps_for_size(config, DataSize(case.num_train_rows, TYPICAL_ROW_TOKENS))
+    order = build_order(steps, lambda epoch: case.num_train_rows)
     rate = choose_learning_rate(method, "sft", "adamw", case.model.width)
     overrides = {"lisa.interval_steps": LisaConfig().interval_steps} if METHODS[method].rotates_blocks else {}
-    return Settings(method, rate, batch_size, num_steps, overrides=overrides)
+    return Settings(method, rate, steps.batch_size, order.num_steps, overrides=overrides)
 
 
 def name_trial(case: Case, settings: Settings) -> str:
@@ -152,18 +152,21 @@ def run_trial(case: Case, settings: Settings, *, data: Path, folder: Path, commi
     started_s = time.process_time()
     shutil.rmtree(folder, ignore_errors=True)
     _write_splits(case, data, folder)
+    quiz = ""
     try:
         metrics = _train(case, settings, folder)
         validation_loss = metrics["eval/validation/loss"]
         test_loss = metrics["eval/test/loss"]
         answers = _grade_answers(DATASETS[case.dataset], folder)
+        if case.model == SMOLLM2:
+            quiz = _grade_quiz(folder)
     except DivergenceError:
         validation_loss = None
         test_loss = None
         answers = "0" * NUM_TEST_ROWS
     shutil.rmtree(folder)
     cpu_s = round(time.process_time() - started_s)
-    return Result(case, settings, validation_loss, test_loss, answers, cpu_s, commit, machine())
+    return Result(case, settings, validation_loss, test_loss, answers, cpu_s, commit, machine(), quiz)
 
 
 def _write_splits(case: Case, data: Path, folder: Path) -> None:
@@ -219,19 +222,29 @@ def _train(case: Case, settings: Settings, folder: Path) -> dict[str, float]:
 
 
 def _grade_answers(dataset: Dataset, folder: Path) -> str:
+    settings = {"data": f"{folder}/test.jsonl", "metrics": ["exact_match"], "max_tokens": dataset.max_tokens}
+    return _grade(folder, "exact_match", settings)
+
+
+def _grade_quiz(folder: Path) -> str:
+    quiz = yaml.safe_load((ROOT / "examples/tasks.yaml").read_text())["tasks"]["knowledge"]
+    quiz["data"] = str(ROOT / "examples" / quiz["data"])
+    (folder / "quiz.yaml").write_text(yaml.safe_dump({"tasks": {"knowledge": quiz}}))
+    return _grade(folder, "correct", {"tasks": f"{folder}/quiz.yaml"})
+
+
+def _grade(folder: Path, column: str, settings: dict[str, object]) -> str:
+    """Evaluates the run, and returns 1 for each row that's right, and 0 for the others."""
     config = {
         "model": f"{folder}/run",
         "against": None,
-        "data": f"{folder}/test.jsonl",
-        "metrics": ["exact_match"],
-        "max_tokens": dataset.max_tokens,
         "backend": "transformers",
         "dtype": "fp32",
         "use_gpu": False,
         "find_near_duplicates": False,
         "output": f"{folder}/evaluation",
     }
-    evaluation = raylm.evaluate(config)
+    evaluation = raylm.evaluate(config | settings)
     print(evaluation, flush=True)
-    matches = evaluation.rows_dataframe.sort_values("id")["exact_match"]
+    matches = evaluation.rows_dataframe.sort_values("id")[column]
     return "".join("1" if is_match else "0" for is_match in matches.eq(True))
