@@ -5,9 +5,9 @@
     python benchmarks/model_rates.py                                         only prints the results so far
 
 The walk picks a rate by the loss on 100 validation rows, and 150 other rows score it by exact match. Unlike a sweep's
-trials, these only validate after their last step. Each trial is stored in benchmarks/results/model_rates when it ends,
-and is never repeated. Several processes can run at once, and one waits if another is training the trial that it needs.
-rate_trials.py has the cases, and measure.py lists the datasets.
+trials, these take 200 steps, and only validate after the last. Each trial is stored in benchmarks/results/model_rates
+when it ends, and is never repeated. Several processes can run at once, and one waits if another is training the trial
+that it needs. rate_trials.py has the cases, and measure.py lists the datasets.
 """
 
 import argparse
@@ -37,21 +37,21 @@ from benchmarks.rate_trials import (
 )
 from raylm.config.load import load_config
 from raylm.config.sweep import LEARNING_RATE_KEY, SweepConfig
-from raylm.config.trainer import LisaConfig, LoraConfig
+from raylm.config.trainer import LoraConfig
 from raylm.errors import RaylmError
 from raylm.evaluation.results import RowResult
 from raylm.evaluation.statistics import METRICS, Estimate, compare_paired, estimate_metric
-from raylm.optim.learning_rate import choose_learning_rate
 from raylm.runs.log_setup import set_up_logging
 from raylm.storage.locks import lock_file
+from raylm.training.data.steps import choose_lisa_interval
 from raylm.tuning.sweep_dir import SweepDir
 from raylm.tuning.trial_configs import TrialConfigs
 from raylm.tuning.trials import Trial, TrialReport
 from raylm.tuning.walk import RateWalk
 
 OTHER_SEEDS = (1, 2)
+LARGER_BATCH = 4
 SHORT_RUN_STEPS = 60
-SMOLLM2_LAYERS = 30
 GRANITE_MULTIPLIERS = {"q_proj": 1 / 8, "o_proj": 0.263, "output_linear": 0.263}
 """How much Granite scales each layer's output compared with Llama: attention scores by 1/64 instead of 1/8, and
 residual branches by 0.263. Its other two multipliers are on the embeddings and logits, which LoRA doesn't train."""
@@ -119,15 +119,22 @@ def find_chosen(case: Case, default: Settings, store: Store) -> Result | None:
     return store.read(case, replace(default, learning_rate=best_rate))
 
 
-def shrink_batch(case: Case, default: Settings, store: Store) -> Iterator[Settings]:
-    """Compares a batch of one with the default, at the same rate and steps."""
-    yield replace(default, batch_size=1)
+def walk_from_large_batch_rate(case: Case, default: Settings, store: Store) -> Iterator[Settings]:
+    """Walks from the rate that a large batch gets. Small batches got it too, until these trials showed the cost."""
+    return walk_rates(case, choose_defaults(case, is_large_batch=True), store)
+
+
+def limit_rate(case: Case, default: Settings, store: Store) -> Iterator[Settings]:
+    """Compares a large batch's rate with the default, which is lower if the model's weights are small."""
+    yield choose_defaults(case, is_large_batch=True)
     yield default
 
 
-def walk_with_batch_of_one(case: Case, default: Settings, store: Store) -> Iterator[Settings]:
-    """Shows whether a rate that follows the batch would do as well as a larger batch."""
-    return walk_rates(case, replace(default, batch_size=1), store)
+def enlarge_batch(case: Case, default: Settings, store: Store) -> Iterator[Settings]:
+    """Keeps a large batch's rate and the steps. If the batch of one were the only cause, this would close the gap."""
+    unlimited = choose_defaults(case, is_large_batch=True)
+    yield unlimited
+    yield replace(unlimited, batch_size=LARGER_BATCH)
 
 
 def vary_seed(case: Case, default: Settings, store: Store) -> Iterator[Settings]:
@@ -137,33 +144,26 @@ def vary_seed(case: Case, default: Settings, store: Store) -> Iterator[Settings]
         yield replace(default, seed=seed)
 
 
-def drop_width_factor(case: Case, default: Settings, store: Store) -> Iterator[Settings]:
-    """Uses a 7B model's rate."""
-    yield default
-    yield replace(default, learning_rate=choose_learning_rate(default.method, "sft", "adamw", width=None))
-
-
 def cancel_multipliers(case: Case, default: Settings, store: Store) -> Iterator[Settings]:
     """Scales up the adapters, so that they train as if Granite's multipliers were folded into its weights.
 
     Removing the multipliers instead would break the pretrained model.
     """
     alphas = {layer: round(LoraConfig().alpha / multiplier) for layer, multiplier in GRANITE_MULTIPLIERS.items()}
-    single = replace(default, batch_size=1)  # where its default rate is too high
-    yield single
-    yield replace(single, overrides={"lora.alpha_pattern": alphas})
+    unlimited = choose_defaults(case, is_large_batch=True)
+    yield unlimited
+    yield replace(unlimited, overrides={"lora.alpha_pattern": alphas})
 
 
 def shorten_interval(case: Case, default: Settings, store: Store) -> Iterator[Settings]:
-    """Compares LISA's interval with one that's short enough to draw as many layers as the model has."""
-    num_intervals = SMOLLM2_LAYERS // LisaConfig().num_active_layers
+    """Compares LISA's longest interval with the default, which follows the run's length."""
     yield default
-    yield replace(default, overrides={"lisa.interval_steps": max(1, default.num_steps // num_intervals)})
+    yield replace(default, overrides={"lisa.interval_steps": choose_lisa_interval(default.num_steps)})
 
 
 def shorten_interval_in_short_run(case: Case, default: Settings, store: Store) -> Iterator[Settings]:
     """Compares the intervals in a run of 60 steps, where they differ most."""
-    return shorten_interval(case, replace(default, num_steps=SHORT_RUN_STEPS), store)
+    return shorten_interval(case, replace(default, batch_size=LARGER_BATCH, num_steps=SHORT_RUN_STEPS), store)
 
 
 def freeze_embeddings(case: Case, default: Settings, store: Store) -> Iterator[Settings]:
@@ -173,15 +173,12 @@ def freeze_embeddings(case: Case, default: Settings, store: Store) -> Iterator[S
 
 
 EXPERIMENTS = {
-    "walk": Experiment(walk_rates),
-    "batch": Experiment(shrink_batch),
-    "batch-of-one-walk": Experiment(walk_with_batch_of_one),
-    "full-batch": Experiment(shrink_batch, method="full", model_path=SMOLLM2.path),
-    "lisa-batch": Experiment(shrink_batch, method="lisa", model_path=SMOLLM2.path),
+    "walk": Experiment(walk_from_large_batch_rate),
+    "default": Experiment(limit_rate),
+    "batch": Experiment(enlarge_batch),
     "seeds": Experiment(vary_seed),
-    "width": Experiment(drop_width_factor),
     "multipliers": Experiment(cancel_multipliers, model_path=GRANITE.path),
-    "lisa-short-run": Experiment(shorten_interval_in_short_run, method="lisa", model_path=SMOLLM2.path),
+    "lisa-short-run": Experiment(shorten_interval_in_short_run, method="lisa"),
     "lisa-interval": Experiment(shorten_interval, method="lisa", model_path=SMOLLM2.path),
     "lisa-freeze": Experiment(freeze_embeddings, method="lisa", model_path=SMOLLM2.path),
 }
@@ -258,22 +255,23 @@ def print_results(store: Store) -> None:
 
 def summarize_walks(store: Store) -> Table:
     """Returns each case's default next to the walk's choice. The mean gap has a t interval over the finished cases."""
-    columns = ("default", "sweep's choice", "gap in points (95% interval)", "seed noise in points (SD)")
+    columns = ("large batch's rate", "default", "sweep's choice", "sweep's lead in points (95% interval)", "seed SD")
     table = {}
     gaps = []
     for case in CASES.values():
         settings = choose_defaults(case)
+        start = choose_defaults(case, is_large_batch=True)
         default = store.read(case, settings)
-        chosen = find_chosen(case, settings, store)
+        chosen = find_chosen(case, start, store)
         gap = ""
         if default and chosen:
             gaps.append(RowResult(reward=chosen.accuracy - default.accuracy))
             gap = _describe_gap(default, chosen)
-        cells = (_describe_score(default), _describe_score(chosen), gap, _describe_seed_noise(case, settings, store))
-        table[case.name] = dict(zip(columns, cells, strict=True))
+        scores = map(_describe_score, (store.read(case, start), default, chosen))
+        table[case.name] = dict(zip(columns, (*scores, gap, _describe_seed_noise(case, settings, store)), strict=True))
     if len(gaps) > 1:
         mean_gap = _format_points(estimate_metric(METRICS["reward"], gaps))
-        table[f"mean of {len(gaps)} cases"] = dict(zip(columns, ("", "", mean_gap, ""), strict=True))
+        table[f"mean of {len(gaps)} cases"] = dict(zip(columns, ("", "", "", mean_gap, ""), strict=True))
     return table
 
 

@@ -20,14 +20,13 @@ from pydantic import TypeAdapter
 import raylm
 from benchmarks.defaults import BANKING, ROOT, SNIPS, Dataset, read_slots
 from benchmarks.measure import machine
-from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
-from raylm.config.trainer import METHODS, LisaConfig
+from raylm.config.trainer import MAX_LISA_INTERVAL, METHODS
 from raylm.data.snapshots.objects import load_with_objects
 from raylm.errors import DivergenceError
-from raylm.optim.learning_rate import choose_learning_rate
+from raylm.optim.learning_rate import StepNoise, choose_learning_rate
 from raylm.storage.files import write_atomically
-from raylm.training.data.steps import DataSize, build_order, choose_steps_for_size
+from raylm.training.data.steps import MIN_STEPS, choose_batch_size
 from raylm.training.run import run_training
 from raylm.utils.keys import compute_key
 
@@ -76,7 +75,7 @@ class Result:
         validation_loss: Nats per token after the last step, or None if the trial diverged. The same for `test_loss`.
         answers: One character per test row: 1 for an exact match, and 0 otherwise.
         cpu_s: CPU seconds for training and scoring.
-        quiz: Like `answers`, for the quickstart's knowledge quiz. Only SmolLM2 takes it, and older trials lack it.
+        quiz: Like `answers`, for the quickstart's knowledge quiz. Only Granite takes it, and its first trials didn't.
     """
 
     case: Case
@@ -119,6 +118,8 @@ DATASETS = {SNIPS.name: replace(SNIPS, max_tokens=48), BANKING.name: replace(BAN
 SMOLLM2 = Model("HuggingFaceTB/SmolLM2-135M-Instruct", width=576)
 PYTHIA = Model("EleutherAI/pythia-160m", width=768)
 GRANITE = Model("ibm-granite/granite-4.0-350m", width=1024)
+WEIGHT_RMS = {SMOLLM2: 0.1526, PYTHIA: 0.02317, GRANITE: 0.02018}
+"""From `measure_weight_rms`."""
 _CASES = [
     Case("pythia-snips", PYTHIA, SNIPS.name),
     Case("pythia-banking", PYTHIA, BANKING.name),
@@ -131,14 +132,13 @@ _CASES = [
 CASES = {case.name: case for case in _CASES}
 
 
-def choose_defaults(case: Case, method: str = "lora") -> Settings:
-    """Returns the settings that `raylm train` would choose today."""
-    config = load_config(TrainConfig, {"model.path": case.model.path, "data.train": "unused"})
-    steps = choose_steps_for_size(config, DataSize(case.num_train_rows, TYPICAL_ROW_TOKENS))
-    order = build_order(steps, lambda epoch: case.num_train_rows)
-    rate = choose_learning_rate(method, "sft", "adamw", case.model.width)
-    overrides = {"lisa.interval_steps": LisaConfig().interval_steps} if METHODS[method].rotates_blocks else {}
-    return Settings(method, rate, steps.batch_size, order.num_steps, overrides=overrides)
+def choose_defaults(case: Case, method: str = "lora", *, is_large_batch: bool = False) -> Settings:
+    """Returns the batch size and rate that `raylm train` would choose today, or the rate that a large batch gets."""
+    batch_size = choose_batch_size(case.num_train_rows, TYPICAL_ROW_TOKENS)
+    noise = None if is_large_batch else StepNoise(batch_size, lambda: WEIGHT_RMS[case.model])
+    rate = choose_learning_rate(method, "sft", "adamw", case.model.width, noise)
+    overrides = {"lisa.interval_steps": MAX_LISA_INTERVAL} if METHODS[method].rotates_blocks else {}
+    return Settings(method, rate, batch_size, MIN_STEPS, overrides=overrides)
 
 
 def name_trial(case: Case, settings: Settings) -> str:
@@ -158,7 +158,7 @@ def run_trial(case: Case, settings: Settings, *, data: Path, folder: Path, commi
         validation_loss = metrics["eval/validation/loss"]
         test_loss = metrics["eval/test/loss"]
         answers = _grade_answers(DATASETS[case.dataset], folder)
-        if case.model == SMOLLM2:
+        if case.model == GRANITE:
             quiz = _grade_quiz(folder)
     except DivergenceError:
         validation_loss = None

@@ -17,6 +17,7 @@ AUTO_SCHEDULE = "cosine"
 _AUTO_WARMUP_RATIO = 0.05
 _DEFAULT_SAVE_INTERVAL_S = 600.0
 MAX_AUTO_EVALUATIONS = 10
+MAX_LISA_INTERVAL = 20
 MIN_AUTO_MICRO_BATCH_TOKENS = 1024
 """With fewer tokens in a micro-batch, a fast GPU mostly waits for Python to launch its kernels."""
 
@@ -193,7 +194,7 @@ class OptimizerConfig(BaseConfig):
     """A name from `raylm optim list`, or your own `torch.optim.Optimizer` as `file.py:Class` or `package.module:Class`.
     In Python, you can pass the class itself."""
     learning_rate: Annotated[float, Field(gt=0)] | Literal["auto"] = "auto"
-    """Peak learning rate. `auto` depends on the method, objective, optimizer and model width, such as 2e-4 for LoRA on
+    """Peak learning rate. `auto` depends on the method, objective, optimizer, model and batch, such as 2e-4 for LoRA on
     an 8B model (docs/training.md). A resumed run keeps its rate unless you set a number."""
     weight_decay: float = Field(default=0.0, ge=0)
     """Weight decay of matrices, decoupled or L2 depending on the optimizer. Norms and biases never decay."""
@@ -309,8 +310,13 @@ class LisaConfig(BaseConfig):
 
     num_active_layers: int = Field(default=2, ge=1)
     """Number of decoder blocks to train at a time."""
-    interval_steps: int = Field(default=20, ge=1)
-    """Pick new blocks every N optimizer steps."""
+    interval_steps: Annotated[int, Field(ge=1)] | Literal["auto"] = "auto"
+    """Pick new blocks every N optimizer steps. `auto`: 20, or as few as 4 in a short run, to reach more blocks."""
+
+    @property
+    def interval(self) -> int:
+        """`interval_steps`, or a long run's until it has been chosen (training/data/steps.py)."""
+        return MAX_LISA_INTERVAL if self.interval_steps == "auto" else self.interval_steps
 
 
 class FsdpConfig(BaseConfig):

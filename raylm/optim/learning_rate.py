@@ -5,12 +5,16 @@
 - Objective: Tulu 3 runs DPO at a tenth of its SFT rate, and its 8B reward model at 3e-6. TRL's GRPO default is 1e-6.
 - Width: Adam's best rate for hidden matrices falls as 1 / width (arXiv:2203.03466). This is the least certain term.
   It's capped because LoRA mostly diverged at 3e-3 in tinker-cookbook's sweeps.
+- Small batches: Adam moves a weight by about the rate, whatever its size (arXiv:1804.04235, section 8), and its best
+  rate follows the batch's square root (arXiv:2205.10287). So with noisy steps, LoRA only gets the width factor as far
+  as the model's weights are large enough for it. benchmarks/model_rates.py measures that.
 - Family: these factors were found with Adam, and only partly carry over to optimizers that size their steps otherwise.
   benchmarks/default_rates.py tries every optimizer's default.
 """
 
 import math
 import statistics
+from collections.abc import Callable
 from dataclasses import dataclass
 
 from raylm.config.objective import OBJECTIVES
@@ -20,6 +24,9 @@ from raylm.optim.registry import get_optimizer_spec, is_own_optimizer
 
 _REFERENCE_WIDTH = 4096
 _MAX_WIDTH_FACTOR = 5
+_REFERENCE_WEIGHT_RMS = 0.02
+"""Most models are initialized at this scale, and stay near it. SmolLM2's weights are ten times as large."""
+_MIN_LARGE_BATCH = 16
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,17 +48,35 @@ _FAMILIES = {
 }
 
 
-def choose_learning_rate(method: str, objective: str, optimizer: str, width: int | None) -> float:
+@dataclass(frozen=True, slots=True)
+class StepNoise:
+    """What decides whether a run's steps are too noisy for a narrow model's higher rate.
+
+    Attributes:
+        measure_weights: Returns the root mean square of the model's matrices, or None if it's unknown. It may need
+            the network, so it's only called if it matters.
+    """
+
+    batch_size: int
+    measure_weights: Callable[[], float | None]
+
+
+def choose_learning_rate(
+    method: str, objective: str, optimizer: str, width: int | None, noise: StepNoise | None = None
+) -> float:
     """Returns the middle of the suggested range on a log scale, rounded to two digits."""
-    rate = statistics.geometric_mean(suggest_learning_rates(method, objective, optimizer, width))
+    rate = statistics.geometric_mean(suggest_learning_rates(method, objective, optimizer, width, noise))
     return float(f"{rate:.2g}")
 
 
-def suggest_learning_rates(method: str, objective: str, optimizer: str, width: int | None) -> tuple[float, float]:
+def suggest_learning_rates(
+    method: str, objective: str, optimizer: str, width: int | None, noise: StepNoise | None = None
+) -> tuple[float, float]:
     """Returns the optimizer's learning rate range, scaled for a run.
 
     Args:
         width: The model's hidden size. Without it, the range is for a 7B model.
+        noise: Without it, the range is for a large batch.
 
     Raises:
         ConfigError: The optimizer is unknown, or the user's own.
@@ -63,6 +88,11 @@ def suggest_learning_rates(method: str, objective: str, optimizer: str, width: i
     scaling = _FAMILIES[spec.family]
     factor = min(METHODS[method].rate_factor, scaling.max_method_factor) * OBJECTIVES[objective].rate_factor
     if width and METHODS[method].trains_blocks:
-        factor *= min(_MAX_WIDTH_FACTOR, _REFERENCE_WIDTH / width) ** scaling.width_exponent
+        width_factor = min(_MAX_WIDTH_FACTOR, _REFERENCE_WIDTH / width)
+        has_highest_rate = METHODS[method].adapter and OBJECTIVES[objective].rate_factor == 1
+        if has_highest_rate and width_factor > 1 and noise and noise.batch_size < _MIN_LARGE_BATCH:
+            weight_scale = (noise.measure_weights() or _REFERENCE_WEIGHT_RMS) / _REFERENCE_WEIGHT_RMS
+            width_factor = min(width_factor, max(1, weight_scale) * math.sqrt(noise.batch_size))
+        factor *= width_factor**scaling.width_exponent
     low, high = (float(f"{rate * factor:.6g}") for rate in spec.learning_rates)
     return low, high

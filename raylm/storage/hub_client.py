@@ -139,6 +139,25 @@ def _read_listing(repository: str, kind: RepoType, commit: str, folder: Path) ->
     return {entry.path: entry for entry in entries}
 
 
+def read_range(repository: str, kind: RepoType, commit: str, name: str, start: int, stop: int) -> bytes:
+    """Reads part of a file in one request. `HfFileSystem` would add API calls, which the Hub limits more tightly.
+
+    Raises:
+        ConnectionError: The request fails.
+    """
+    from huggingface_hub import constants, hf_hub_url
+    from huggingface_hub.utils import build_hf_headers, http_backoff  # type: ignore[attr-defined]
+
+    with as_connection_error():
+        address = hf_hub_url(repository, name, repo_type=kind, revision=commit)
+        headers = {**build_hf_headers(), "Range": f"bytes={start}-{stop - 1}", "Accept-Encoding": "identity"}
+        response = http_backoff("GET", address, headers=headers, timeout=constants.HF_HUB_DOWNLOAD_TIMEOUT)
+        response.raise_for_status()
+    if len(response.content) != stop - start:
+        raise ConnectionError("the server at HF_ENDPOINT doesn't support range requests")
+    return response.content
+
+
 def get_hub_cache() -> Path:
     """Returns the Hub library's cache folder."""
     from huggingface_hub import constants

@@ -24,6 +24,7 @@ from raylm.storage.hub_client import (
     get_hub_cache,
     list_commit,
     log_once,
+    read_range,
     resolve_revision,
     retry_request,
 )
@@ -164,18 +165,8 @@ def _fetch_file(url: str) -> str:
 
 
 def _read_range(url: str, start: int, stop: int) -> bytes:
-    """Makes one request. `HfFileSystem` would add API calls in every process, which the Hub limits more tightly."""
-    from huggingface_hub import constants, hf_hub_url
-    from huggingface_hub.utils import build_hf_headers, http_backoff  # type: ignore[attr-defined]
-
-    with as_connection_error():
-        address = hf_hub_url(*split_hub_url(url), repo_type="dataset", revision=get_commit(url))
-        headers = {**build_hf_headers(), "Range": f"bytes={start}-{stop - 1}", "Accept-Encoding": "identity"}
-        response = http_backoff("GET", address, headers=headers, timeout=constants.HF_HUB_DOWNLOAD_TIMEOUT)
-        response.raise_for_status()
-    if len(response.content) != stop - start:
-        raise ConnectionError("the server at HF_ENDPOINT doesn't support range requests")
-    return response.content
+    repository, name = split_hub_url(url)
+    return read_range(repository, "dataset", str(get_commit(url)), name, start, stop)
 
 
 def _check_room(sizes: Mapping[str, int]) -> None:

@@ -10,6 +10,7 @@ import re
 import sys
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
+from functools import partial
 from itertools import groupby
 from pathlib import Path
 
@@ -36,11 +37,13 @@ from raylm.models.files.folder import (
     resolve_model_folder,
 )
 from raylm.models.files.hub_snapshot import resolve_commit
+from raylm.models.files.weight_sample import measure_weight_rms
 from raylm.models.lora.files import adopt_adapter_settings
 from raylm.models.resolved import ResolvedModel
 from raylm.models.rope import get_max_positions
 from raylm.optim.checks import check_optimizer_use
-from raylm.optim.learning_rate import choose_learning_rate
+from raylm.optim.learning_rate import StepNoise, choose_learning_rate
+from raylm.optim.registry import get_optimizer_spec
 from raylm.runs.attempts import pin_defaults
 from raylm.runs.metrics import list_run_metrics
 from raylm.runs.parents import use_links, warn_if_parent_changed
@@ -51,6 +54,7 @@ from raylm.storage.cache import choose_cache
 from raylm.storage.filesystem import get_scheme
 from raylm.storage.remote_path import parse_path
 from raylm.trainer.callbacks.load import load_callback
+from raylm.training.data.steps import choose_lisa_interval
 from raylm.training.resume.fingerprint import digest_code
 from raylm.training.resume.pins import HubPins
 from raylm.training.resume.point import find_origin, find_resumed_attempt
@@ -76,6 +80,8 @@ class ResolvedRun:
     """The settings before any `auto` was replaced, except for `output`."""
     parents: Mapping[str, ResolvedModel]
     """What training starts from, by setting: `model.path`, and `lora.adapter` if it's set."""
+    has_auto_rate: bool = False
+    """Whether the learning rate is a default, which may still depend on the batch size. A resumed run's isn't."""
     agent_ignores_columns: bool = False
     """Whether `rollout.environment` ignores the rows' columns. Set by `resolve_with_tokenizer`, which imports it."""
 
@@ -83,6 +89,17 @@ class ResolvedRun:
     def aliases(self) -> list[Mapping[str, str]]:
         """See `Attempt.aliases`."""
         return [next(files).aliases for _, files in groupby(self.train_files, lambda file: file.source)]
+
+    def fit_to_steps(self, config: TrainConfig, num_steps: int) -> TrainConfig:
+        """Returns this run's `config`, whose batch size has been chosen, with the defaults that depend on its steps."""
+        if self.has_auto_rate:
+            config = resolve_learning_rate(config.replace({"optimizer.learning_rate": "auto"}))
+        if config.method.rotates_blocks and config.lisa.interval_steps == "auto":
+            # Such an optimizer needs whole intervals between its estimates (optim/checks.py).
+            is_fixed = get_optimizer_spec(config.optimizer.name).estimates_curvature
+            interval = config.lisa.interval if is_fixed else choose_lisa_interval(num_steps)
+            config = config.replace({"lisa.interval_steps": interval})
+        return config
 
     def open_train(self, prompts: PromptOptions | None = None) -> FileDataset:
         """Returns `data.train` with its pinned files. With `prompts`, its rows are read as prompts."""
@@ -127,6 +144,7 @@ def resolve(
         locate_model(path, needs_weights=needs_weights)
     train.check_first_rows(config.objective)
     validation.check_first_rows(config.objective)
+    has_auto_rate = config.optimizer.learning_rate == "auto"
     config = resolve_learning_rate(pins.pin_models(config))
     config = config.replace({"schedule.name": config.schedule_name})
     if not config.objective.is_online:  # online lengths need the tokenizer, so `resolve_with_tokenizer` chooses them
@@ -137,7 +155,9 @@ def resolve(
     for parent in parents.values():
         warn_if_parent_changed(parent.name)
     code = digest_code(config)
-    return ResolvedRun(config, tokenizer, train.files, validation.files, code, pins.commits, requested, parents)
+    return ResolvedRun(
+        config, tokenizer, train.files, validation.files, code, pins.commits, requested, parents, has_auto_rate
+    )
 
 
 def resolve_with_tokenizer(resolved: ResolvedRun) -> ResolvedRun:
@@ -247,12 +267,18 @@ def find_context(config: TrainConfig) -> int:
 
 
 def resolve_learning_rate(config: TrainConfig) -> TrainConfig:
-    """Returns the configuration with a number for `optimizer.learning_rate=auto`."""
+    """Returns the configuration with a number for `optimizer.learning_rate=auto`. While the batch size is `auto`, it's
+    assumed to be large."""
     optimizer = config.optimizer
     if optimizer.learning_rate != "auto":
         return config
-    width = read_hidden_size(config.model.path, config.model.revision)
-    rate = choose_learning_rate(config.training.method, config.objective.name, optimizer.name, width)
+    model = config.model
+    width = read_hidden_size(model.path, model.revision)
+    batch_size = config.training.global_batch_size
+    noise = None
+    if batch_size != "auto":
+        noise = StepNoise(batch_size, partial(measure_weight_rms, model.path, model.revision))
+    rate = choose_learning_rate(config.training.method, config.objective.name, optimizer.name, width, noise)
     return config.replace({"optimizer.learning_rate": rate})
 
 

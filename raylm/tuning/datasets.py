@@ -59,7 +59,7 @@ class SweepData:
         self._always_on_ray = always_on_ray
         self._datasets: dict[str, PreparedData] = {}
         self._first_settings, _ = samples[0]
-        self._batch_size: int | None = None
+        self.batch_size: int | None = None
         """The smallest `auto` batch size among the samples. All trials share it, so that searching over datasets
         doesn't vary the batch size too."""
         self._num_epochs = 0.0
@@ -80,14 +80,14 @@ class SweepData:
                 with watch_run(scratch / key):
                     data = prepare_data(resolved, scratch / key, scratch, always_on_ray=always_on_ray)
             if config.training.global_batch_size == "auto":
-                self._batch_size = min(data.steps.batch_size, self._batch_size or data.steps.batch_size)
+                self.batch_size = min(data.steps.batch_size, self.batch_size or data.steps.batch_size)
             if varies_batch_size and config.training.num_epochs == "auto":
                 with_auto_batch = config.replace({"training.global_batch_size": "auto"})
                 default = choose_steps(with_auto_batch, data.table, scale=data.scale)
                 self._num_epochs = max(self._num_epochs, default.num_epochs or 0)
             if not self._datasets:
                 _warn_if_validation_set_is_small(config, data)
-            self._check_rows(settings, config.replace_auto(global_batch_size=self._batch_size), data)
+            self._check_rows(settings, config.replace_auto(global_batch_size=self.batch_size), data)
             plan_trial(settings, config, data)
             self._fingerprints.append((config, fingerprint_data(data.dataset, data.table)))
             if len(self._datasets) < _MAX_DATASETS:
@@ -105,7 +105,7 @@ class SweepData:
         """Returns a trial's data, like `prepare_data`. Raises ConfigError if its score wouldn't be comparable."""
         self._check_parents(resolved)
         key = compute_data_key(resolved.config)
-        config = resolved.config.replace_auto(global_batch_size=self._batch_size, num_epochs=self._num_epochs)
+        config = resolved.config.replace_auto(global_batch_size=self.batch_size, num_epochs=self._num_epochs)
         if data := self._reuse(config):
             shutil.copytree(self._scratch / key, folder, ignore=shutil.ignore_patterns(EVENTS_FILE), dirs_exist_ok=True)
         else:

@@ -90,7 +90,7 @@ def outline_sweep(config: SweepConfig, source: str = "") -> SweepOutline:
         connect_when_needed(samples[0][1].config.cluster.address),
         tempfile.TemporaryDirectory() as scratch,
     ):
-        SweepData(samples, Path(scratch))
+        configs.note_batch_size(SweepData(samples, Path(scratch)).batch_size)
     count = count_trials(configs)
     return SweepOutline(
         str(sweep_dir),
@@ -311,7 +311,6 @@ def _run(
     from raylm.tuning.recorder import TrialRecorder
     from raylm.tuning.search import describe_search
 
-    logger.info("%s", format_labeled([("sweep", describe_search(configs))]))
     started = time.monotonic()
     config = configs.config
     runs = [resolved.config for _, resolved in samples]
@@ -324,6 +323,8 @@ def _run(
             machines = find_trial_machines(runs[0], resources)
             planner = TrialPlanner(configs, machines)
             data = SweepData(samples, scratch, planner.plan, always_on_ray=always_on_ray)
+            configs.note_batch_size(data.batch_size)
+            logger.info("%s", format_labeled([("sweep", describe_search(configs))]))
             fitted = [configs.build(0, settings) for settings, _ in samples]
             if max(run.cluster.max_workers for run in fitted) != resources.num_workers:
                 resources, concurrency = plan_resources(

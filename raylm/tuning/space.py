@@ -2,7 +2,7 @@
 
 import random
 from collections.abc import Callable, Collection, Mapping, Sequence
-from functools import cache
+from functools import cache, partial
 from typing import Any
 
 from pydantic import JsonValue
@@ -15,7 +15,8 @@ from raylm.config.sweep import LEARNING_RATE_KEY
 from raylm.config.trainer import METHODS
 from raylm.errors import ConfigError
 from raylm.models.files.folder import read_hidden_size
-from raylm.optim.learning_rate import choose_learning_rate, suggest_learning_rates
+from raylm.models.files.weight_sample import measure_weight_rms
+from raylm.optim.learning_rate import StepNoise, choose_learning_rate, suggest_learning_rates
 from raylm.optim.registry import is_own_optimizer
 from raylm.runs.resolve import resolve_model
 from raylm.utils.formatting import format_value
@@ -23,6 +24,7 @@ from raylm.utils.formatting import format_value
 Settings = dict[str, Any]
 Space = Mapping[str, Sequence[DimensionConfig]]
 OPTIMIZER_KEY = "optimizer.name"
+BATCH_SIZE_KEY = "training.global_batch_size"
 SEED_KEY = "run.seed"
 _METHOD_KEY = "training.method"
 _OBJECTIVE_KEY = "objective.name"
@@ -95,18 +97,22 @@ def find_base_rate(values: Mapping[str, Any]) -> float:
     return read_positive_number(values, LEARNING_RATE_KEY) or choose_learning_rate(*_describe_run(values))
 
 
-def _describe_run(values: Mapping[str, Any]) -> tuple[str, str, str, int | None]:
+def _describe_run(values: Mapping[str, Any]) -> tuple[str, str, str, int | None, StepNoise | None]:
     """Returns the arguments of `choose_learning_rate`. Tolerates an invalid method or objective, which the trial's own
     checks report later."""
     method = str(values.get(_METHOD_KEY))
     objective = str(values.get(_OBJECTIVE_KEY))
     model = values.get(_MODEL_KEY)
-    width = _read_width(str(model), values.get("model.revision")) if model else None
+    revision = values.get("model.revision")
+    width = _read_width(str(model), revision) if model else None
+    batch_size = read_positive_number(values, BATCH_SIZE_KEY)
+    noise = StepNoise(int(batch_size), partial(_measure_weights, str(model), revision)) if batch_size else None
     return (
         method if method in METHODS else "full",
         objective if objective in OBJECTIVES else "sft",
         str(values.get(OPTIMIZER_KEY)),
         width,
+        noise,
     )
 
 
@@ -114,6 +120,11 @@ def _describe_run(values: Mapping[str, Any]) -> tuple[str, str, str, int | None]
 def _read_width(model: str, revision: str | None) -> int | None:
     """Returns a model's hidden size. Cached, because checking a sweep draws hundreds of points."""
     return read_hidden_size(resolve_model(model).require_weights(), revision)
+
+
+@cache
+def _measure_weights(model: str, revision: str | None) -> float | None:
+    return measure_weight_rms(resolve_model(model).require_weights(), revision)
 
 
 def sample_point(space: Space, base: Mapping[str, Any], rng: random.Random, *, edges: bool = False) -> Settings:

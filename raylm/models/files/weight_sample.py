@@ -1,17 +1,34 @@
-"""Reads a small sample of a model's weights to identify it.
+"""Reads a small sample of a model's weights to identify it, or to measure their scale.
 
 It uses ranged reads, which the safetensors library can't do in object storage. So a model has the same fingerprint in a
 folder and in a bucket, and isn't downloaded for it.
 """
 
+import io
+import logging
 import math
 import re
+import statistics
+from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
+from pathlib import Path
+from typing import BinaryIO, cast
 
 from raylm.errors import ModelError
+from raylm.models.files.download import fetch_model, open_model_uri
+from raylm.models.files.hub_snapshot import is_hub_id
+from raylm.models.files.weight_sizes import name_weight_files
+from raylm.storage.filesystem import get_scheme
+from raylm.storage.hub_client import as_connection_error, ask_for_commit, read_range
 from raylm.storage.remote_path import AnyPath
 from raylm.storage.safetensors_header import HeaderEntry, parse_header
+from raylm.utils.display import warn_once
+
+logger = logging.getLogger(__name__)
+
+_LAYER_WEIGHT = re.compile(r"\.\d+\..*\.weight$")
+_NUM_MEASURED = 32
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,9 +47,44 @@ class WeightRow:
 
 
 @dataclass(frozen=True, slots=True)
+class _HubFile:
+    """A Hub model's file that hasn't been downloaded."""
+
+    repository: str
+    commit: str
+    name: str
+
+    def __str__(self) -> str:
+        return f"{self.repository}/{self.name}"
+
+    def open(self, mode: str) -> BinaryIO:
+        return cast(BinaryIO, _HubStream(self))
+
+
+class _HubStream(io.RawIOBase):
+    def __init__(self, file: _HubFile) -> None:
+        self._file = file
+        self._position = 0
+
+    def seek(self, offset: int, whence: int = io.SEEK_SET) -> int:
+        self._position = offset
+        return offset
+
+    def read(self, size: int = -1) -> bytes:
+        file = self._file
+        start = self._position
+        self._position += size
+        return read_range(file.repository, "model", file.commit, file.name, start, self._position)
+
+
+@dataclass(frozen=True, slots=True)
 class _Range:
-    file: AnyPath
+    file: AnyPath | _HubFile
     entry: HeaderEntry
+
+    @property
+    def is_matrix(self) -> bool:
+        return len(self.entry.shape) == 2
 
     def read(self) -> WeightRow:
         num_bytes = (self.entry.end - self.entry.start) // math.prod(self.entry.shape[:-1])
@@ -43,15 +95,58 @@ class _Range:
 
 def sample_weights(folder: AnyPath) -> dict[str, WeightRow]:
     """Returns the first row of each weight, for one expert per layer. Sharding doesn't change the result."""
-    rows: dict[str, _Range] = {}
+    rows = _locate_rows(sorted(folder.glob("*.safetensors"), key=str))
+    names = {re.sub(r"experts\.\d+", "", name): name for name in sorted(rows)}.values()
+    return dict(zip(names, _read_rows([rows[name] for name in names]), strict=True))
+
+
+def measure_weight_rms(model: str, revision: str | None = None) -> float | None:
+    """Returns the median root mean square in a sample of the layers' matrices, without downloading them.
+
+    Args:
+        model: A folder, a URI or a Hub ID.
+
+    Returns:
+        None if they're quantized, or can't be read.
+    """
+    try:
+        rows = _locate_rows(_find_weight_files(model, revision))
+        matrices = [row for name, row in sorted(rows.items()) if _LAYER_WEIGHT.search(name) and row.is_matrix]
+        count = min(_NUM_MEASURED, len(matrices))
+        sample = _read_rows([matrices[index * len(matrices) // count] for index in range(count)])
+    except FileNotFoundError:  # `raylm plan` needs no weights
+        return None
+    except ConnectionError as error:
+        warn_once(logger, f"{model}: the default learning rate assumes typical weights, as they can't be read: {error}")
+        return None
+    decoded = filter(None, (row.decode(len(row.data)) for row in sample))
+    scales = [math.hypot(*values) / math.sqrt(len(values)) for values in decoded]
+    return statistics.median(scales) if scales else None
+
+
+def _find_weight_files(model: str, revision: str | None) -> Sequence[AnyPath | _HubFile]:
+    folder = Path(fetch_model(model, revision, weights=False))
+    names = name_weight_files(folder)
+    if get_scheme(model):
+        return [open_model_uri(model) / name for name in names]
+    if not is_hub_id(model) or all((folder / name).is_file() for name in names):
+        return [folder / name for name in names]
+    with as_connection_error():
+        ask_for_commit(model, "model", folder.name, is_needed=False)  # fails at once during an outage
+    return [_HubFile(model, folder.name, name) for name in names]
+
+
+def _read_rows(rows: Sequence[_Range]) -> list[WeightRow]:
     with ThreadPoolExecutor() as pool:
-        for file_rows in pool.map(_locate_first_rows, sorted(folder.glob("*.safetensors"), key=str)):
-            rows |= file_rows
-        names = {re.sub(r"experts\.\d+", "", name): name for name in sorted(rows)}.values()
-        return dict(zip(names, pool.map(lambda name: rows[name].read(), names), strict=True))
+        return list(pool.map(_Range.read, rows))
 
 
-def _locate_first_rows(file: AnyPath) -> dict[str, _Range]:
+def _locate_rows(files: Sequence[AnyPath | _HubFile]) -> dict[str, _Range]:
+    with ThreadPoolExecutor() as pool:
+        return {name: row for rows in pool.map(_locate_first_rows, files) for name, row in rows.items()}
+
+
+def _locate_first_rows(file: AnyPath | _HubFile) -> dict[str, _Range]:
     try:
         with file.open("rb") as stream:
             entries = parse_header(stream)

@@ -21,9 +21,7 @@ def read_weight_sizes(model: str, revision: str | None = None) -> dict[Path, int
     from huggingface_hub import get_hf_file_metadata, hf_hub_url
 
     folder = Path(fetch_model(model, revision, weights=False))
-    names = {"model.safetensors"}
-    if not (folder / "model.safetensors").is_file():
-        names = set(read_json(folder / INDEX_FILE).get("weight_map", {}).values()) or names
+    names = name_weight_files(folder)
     if get_scheme(model):
         source = open_model_uri(model)
         return {folder / name: (source / name).read_size() for name in names}
@@ -34,3 +32,10 @@ def read_weight_sizes(model: str, revision: str | None = None) -> dict[Path, int
     with ThreadPoolExecutor() as pool:
         files = pool.map(partial(get_hf_file_metadata, timeout=HUB_TIMEOUT_S), urls)
         return {folder.parents[1] / f"blobs/{file.etag}": file.size or 0 for file in files}  # commits share blobs
+
+
+def name_weight_files(folder: Path) -> list[str]:
+    """Returns the names of a model's weight files, given a folder with at least its small files."""
+    has_one_file = (folder / "model.safetensors").is_file()
+    names = set() if has_one_file else set(read_json(folder / INDEX_FILE).get("weight_map", {}).values())
+    return sorted(names) or ["model.safetensors"]

@@ -12,9 +12,9 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import partial
 
-from raylm.config.objective import SUPERVISED
+from raylm.config.objective import SUPERVISED, ObjectiveConfig
 from raylm.config.train import TrainConfig
-from raylm.config.trainer import MIN_AUTO_MICRO_BATCH_TOKENS
+from raylm.config.trainer import MAX_LISA_INTERVAL
 from raylm.data.batching.sampler import BatchOrder, count_epoch_examples
 from raylm.data.tokenization.table import TokenTable
 from raylm.optim.schedules import compute_learning_rate_factor
@@ -28,16 +28,19 @@ _MIN_STEPS_PER_EPOCH = 75
 _BATCH_PER_ROOT = 0.54
 """The batch size is this times the square root of the example count: about 128 for 50,000, and 512 for a million."""
 _MAX_STEP_TOKENS = 500_000
-_SMALL_BATCH = 4
-"""Fewer short examples make a step too noisy for the default learning rate (benchmarks/model_rates.py). A lower rate
-would do the same for the noise (arXiv:1711.00489), but some models then learn too little in so few steps."""
+_MAX_COARSE_BATCH = 2
+"""Up to here, rounding changes a batch so much that a few rows fewer could halve the examples that a run sees."""
 _MAX_EPOCHS = 5
-"""Limits the steps on a tiny dataset, which a model would mostly memorize. Filling a small batch doesn't lower them."""
+"""With more epochs, a model would mostly memorize a tiny dataset."""
 _MAX_PREFERENCE_EPOCHS = 2
 """Preference objectives overfit sooner."""
 _ONLINE_PROMPTS = 8
 _MIN_ONLINE_STEPS = 100
 """Online runs have no limit on epochs, because a repeated prompt gets new rollouts."""
+_LISA_INTERVALS = 15
+"""With two blocks each, that's as many turns as a typical model has blocks."""
+_MIN_LISA_INTERVAL = 4
+"""A block starts each turn without optimizer state."""
 _SETTINGS = ("global_batch_size", "num_epochs", "micro_batch_tokens")
 _FEW_STEPS_PER_EPOCH = 10
 _FEW_STEPS = 50
@@ -70,52 +73,32 @@ class Steps:
         return config.replace_auto(global_batch_size=self.batch_size, num_epochs=self.num_epochs)
 
 
-@dataclass(frozen=True, slots=True)
-class DataSize:
-    """An epoch's number of examples, and their mean length in tokens."""
-
-    num_examples: float
-    mean_tokens: float
-
-    @property
-    def ideal_batch_size(self) -> float:
-        """The batch size that suits this much data, before rounding."""
-        return min(
-            self.num_examples / _MIN_STEPS_PER_EPOCH,
-            _BATCH_PER_ROOT * math.sqrt(self.num_examples),
-            _MAX_STEP_TOKENS / self.mean_tokens,
-        )
-
-    @property
-    def batch_size(self) -> int:
-        """The ideal batch size, rounded."""
-        return max(1, round(self.ideal_batch_size))
-
-    @property
-    def filled_batch_size(self) -> int:
-        """The batch size, raised to `_SMALL_BATCH` as far as one micro-batch has room, which costs a GPU little."""
-        num_fitting = min(self.num_examples, MIN_AUTO_MICRO_BATCH_TOKENS / self.mean_tokens)
-        return max(self.batch_size, min(_SMALL_BATCH, math.floor(num_fitting)))
-
-
 def choose_steps(config: TrainConfig, table: TokenTable, *, scale: float = 1) -> Steps:
     """Returns the steps of a run on `scale` times as much data as `table`, the first window."""
-    num_examples = max(1, scale * table.sum_weighted(table.example_lengths > 0))
-    mean_tokens = max(1, scale * table.sum_weighted(table.example_lengths) / num_examples)
-    return choose_steps_for_size(config, DataSize(num_examples, mean_tokens))
-
-
-def choose_steps_for_size(config: TrainConfig, size: DataSize) -> Steps:
-    """Returns the steps of a run on this much data."""
     training = config.training
+    num_examples = max(1, scale * table.sum_weighted(table.example_lengths > 0))
     batch_size = training.global_batch_size
     if batch_size == "auto":
-        batch_size = _choose_batch_size(config, size)
+        mean_tokens = max(1, scale * table.sum_weighted(table.example_lengths) / num_examples)
+        batch_size = _ONLINE_PROMPTS if config.objective.is_online else choose_batch_size(num_examples, mean_tokens)
     num_epochs = training.num_epochs
     if num_epochs == "auto":
-        num_epochs = None if training.max_steps else _choose_epochs(config, size, batch_size)
+        num_epochs = None if training.max_steps else _choose_epochs(config.objective, num_examples, batch_size)
     needs_all_rows = not config.data.shuffle or config.objective.spec.needs_reference
     return Steps(batch_size, num_epochs, training.max_steps, config.data.shuffle, config.run.seed, needs_all_rows)
+
+
+def choose_batch_size(num_examples: float, mean_tokens: float) -> int:
+    """Returns the default batch size for an offline run's examples."""
+    batch_size = min(
+        num_examples / _MIN_STEPS_PER_EPOCH, _BATCH_PER_ROOT * math.sqrt(num_examples), _MAX_STEP_TOKENS / mean_tokens
+    )
+    return max(1, round(batch_size))
+
+
+def choose_lisa_interval(num_steps: int) -> int:
+    """Returns the default `lisa.interval_steps` for a run of this length."""
+    return min(MAX_LISA_INTERVAL, max(_MIN_LISA_INTERVAL, num_steps // _LISA_INTERVALS))
 
 
 def build_order(steps: Steps, count_examples: Callable[[int], float]) -> BatchOrder:
@@ -175,6 +158,8 @@ def describe_choice(requested: TrainConfig, chosen: TrainConfig) -> str:
         overrides.append(f"strategy={chosen.strategy}")
     if requested.training.gradient_checkpointing == "auto" and chosen.training.gradient_checkpointing is False:
         overrides.append("gradient_checkpointing=false")
+    if chosen.lisa.interval_steps != requested.lisa.interval_steps:
+        overrides.append(f"lisa.interval_steps={chosen.lisa.interval_steps}")
     if chosen.rollout and requested.rollout and requested.rollout.max_tokens == "auto":
         overrides.append(f"max_tokens={chosen.rollout.max_tokens}")
     if chosen.optimizer.learning_rate != requested.optimizer.learning_rate:
@@ -231,28 +216,16 @@ def note_small_dataset(config: TrainConfig, num_examples: int) -> None:
         )
 
 
-def _choose_batch_size(config: TrainConfig, size: DataSize) -> int:
-    if config.objective.is_online:
-        return _ONLINE_PROMPTS
-    training = config.training
-    has_fixed_epochs = training.epoch_limit or not (training.num_epochs or training.max_steps)
-    if has_fixed_epochs or config.objective.spec.row_kind != SUPERVISED:  # a larger batch would mean fewer steps
-        return size.batch_size
-    return size.filled_batch_size
-
-
-def _choose_epochs(config: TrainConfig, size: DataSize, batch_size: int) -> float:
-    if config.objective.is_online:
-        steps_per_epoch = math.ceil(size.num_examples / batch_size)
+def _choose_epochs(objective: ObjectiveConfig, num_examples: float, batch_size: int) -> float:
+    if objective.is_online:
+        steps_per_epoch = math.ceil(num_examples / batch_size)
         return max(1.0, math.floor(100 * _MIN_ONLINE_STEPS / steps_per_epoch) / 100)  # the last step is rounded up
     step_examples: float = batch_size
-    max_epochs: float = _MAX_EPOCHS if config.objective.spec.row_kind == SUPERVISED else _MAX_PREFERENCE_EPOCHS
-    if batch_size == _choose_batch_size(config, size):
-        # Without this, a few rows fewer would round the batch from 2 down to 1, and halve the training.
-        step_examples = max(batch_size, min(size.ideal_batch_size, _SMALL_BATCH))
-        max_epochs *= batch_size / size.batch_size
-    needed_epochs = math.ceil(10 * MIN_STEPS * step_examples / size.num_examples) / 10
-    return round(float(min(max(1, needed_epochs), max_epochs)), 1)
+    if batch_size <= _MAX_COARSE_BATCH and batch_size == round(num_examples / _MIN_STEPS_PER_EPOCH):
+        step_examples = max(batch_size, num_examples / _MIN_STEPS_PER_EPOCH)
+    needed_epochs = math.ceil(10 * MIN_STEPS * step_examples / num_examples) / 10
+    max_epochs = _MAX_EPOCHS if objective.spec.row_kind == SUPERVISED else _MAX_PREFERENCE_EPOCHS
+    return float(min(max(1, needed_epochs), max_epochs))
 
 
 def _suggest_more_steps(config: TrainConfig) -> str:

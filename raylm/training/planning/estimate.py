@@ -70,7 +70,8 @@ def plan_training(
     order = plan_order(chosen_steps, data.table, scale=data.scale)
     workload = Workload(data.table, order, is_complete=data.exact)
     best = search_layouts(requested, workload, machines)
-    config = resolve_checkpointing(chosen_steps.apply(best.config), device)
+    chosen_config = resolved.fit_to_steps(chosen_steps.apply(best.config), order.num_steps)
+    config = resolve_checkpointing(chosen_config, device)
     workers = config.cluster.max_workers
     precision = best.estimator.precision
     module = best.estimator.module
@@ -124,7 +125,7 @@ def plan_training(
         global_batch_size=order.global_batch_size,
         micro_batch_tokens=workload.count_micro_batch_tokens(config),
         idle_ratio=packing.idle_ratio,
-        auto_settings=describe_choice(resolved.requested, chosen_steps.apply(best.config)),
+        auto_settings=describe_choice(resolved.requested, chosen_config),
         tokens_per_step=round(tokens_per_step),
         loss_token_ratio=data.loss_token_ratio,
         flops_per_token=flops,

@@ -63,8 +63,11 @@ def check_job(config: UiConfig, request: JobRequest) -> CheckedJob:
         check_optimizer_use(train_config)
         rows = check_rows(train_config)
         if multiplier := request.options.learning_rate_multiplier:
+            from raylm.training.data.steps import choose_batch_size
             from raylm.training.resolve import resolve_learning_rate
 
+            batch_size = choose_batch_size(sum(source.used for source in rows.report.sources), mean_tokens=1)
+            train_config = train_config.replace_auto(global_batch_size=batch_size)
             rate = multiplier * resolve_learning_rate(train_config).optimizer.peak_rate
             settings["optimizer.learning_rate"] = float(f"{rate:.12g}")
         return CheckedJob(settings, rows)
