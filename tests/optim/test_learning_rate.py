@@ -6,7 +6,7 @@ from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError
 from raylm.optim.checks import check_optimizer_use
-from raylm.optim.learning_rate import choose_learning_rate, suggest_learning_rates
+from raylm.optim.learning_rate import StepNoise, choose_learning_rate, suggest_learning_rates
 
 
 @pytest.mark.parametrize(
@@ -32,6 +32,40 @@ from raylm.optim.learning_rate import choose_learning_rate, suggest_learning_rat
 )
 def test_the_rule(method: str, objective: str, optimizer: str, width: int | None, expected: float) -> None:
     assert choose_learning_rate(method, objective, optimizer, width) == expected
+
+
+@pytest.mark.parametrize(
+    ("batch_size", "weight_rms", "expected"),
+    [
+        (1, 0.02, 2e-4),
+        (4, 0.02, 4e-4),
+        (15, 0.02, 7.7e-4),
+        (1, 0.04, 4e-4),
+        (1, 0.15, 1e-3),
+        (1, 0.005, 2e-4),
+        (4, None, 4e-4),
+    ],
+)
+def test_a_small_batch_limits_a_narrow_models_rate(batch_size: int, weight_rms: float | None, expected: float) -> None:
+    assert choose_learning_rate("lora", "sft", "adamw", 576, StepNoise(batch_size, lambda: weight_rms)) == expected
+
+
+@pytest.mark.parametrize(
+    ("method", "objective", "width", "batch_size"),
+    [
+        ("lora", "sft", 576, 16),
+        ("lora", "sft", 4096, 1),
+        ("lora", "dpo", 576, 1),
+        ("lisa", "sft", 576, 1),
+        ("full", "sft", 576, 1),
+    ],
+)
+def test_other_runs_keep_their_rate_and_read_no_weights(
+    method: str, objective: str, width: int, batch_size: int
+) -> None:
+    noise = StepNoise(batch_size, lambda: pytest.fail("the weights were read"))
+    run = (method, objective, "adamw", width)
+    assert choose_learning_rate(*run, noise) == choose_learning_rate(*run)
 
 
 def test_sweeps_search_around_the_family_rate() -> None:

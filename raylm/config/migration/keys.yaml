@@ -264,7 +264,7 @@ all:
   label_smoothing_factor: "`loss.label_smoothing`"
   bf16: "`training.precision=bf16`; the default uses it where the device supports it"
   fp16: "`training.precision=fp16`"
-  gradient_checkpointing: "`training.gradient_checkpointing`; on by default with GPUs"
+  gradient_checkpointing: "`training.gradient_checkpointing`; on by default if a GPU needs it"
   torch_compile: "`training.compile`"
   deepspeed: "`deepspeed.config=FILE` with the same file, or `training.strategy=deepspeed`"
   fsdp, fsdp_config: "`training.strategy=fsdp`, plus the `fsdp` section"

@@ -70,7 +70,8 @@ class GradientCheck(Callback):
         self._select_weights = select_weights
 
     def start(self, run: Run) -> None:
-        """Warns about a small difference. Raises KernelError on all ranks after a gross one."""
+        """Warns about a small difference. After a gross one, raises KernelError on all ranks, or turns prefix sharing
+        off if only that has it."""
         if run.is_over:
             return
         model = unwrap_model(run.model)
@@ -81,7 +82,18 @@ class GradientCheck(Callback):
         started = time.perf_counter()
         self._select_weights(run)
         probe = _GradientProbe(run)
-        doubts = [_judge(run, probe.compare(path)) for path in _list_paths(run)]
+        module = run.strategy.module
+        path = ComputePath(
+            packs_sequences=module.packs_sequences or run.config.sequences_per_example > 1,
+            is_plain=False,
+        )
+        doubts = [_judge(run, probe.compare(path))]
+        if module.shares_prefixes:
+            try:
+                doubts.append(_judge(run, probe.compare(replace(path, shares_prefixes=True))))
+            except KernelError as error:
+                module.shares_prefixes = False
+                doubts.insert(0, f"prefix sharing is off, because with it, {error.problem}")
         if not any(doubts):
             seconds = time.perf_counter() - started
             logger.info("the gradients match the reference within rounding (%.1f s)", seconds)
@@ -152,16 +164,6 @@ class _GradientProbe:
                 forward_context = autocast(run.precision, strategy.device)
                 strategy.inspect_gradients(batch.to(strategy.device), forward_context, sketches.add)
         return strategy.sum_over_ranks(sketches.values).cpu()
-
-
-def _list_paths(run: Run) -> list[ComputePath]:
-    """Returns the code paths that the run's steps use to compute gradients."""
-    module = run.strategy.module
-    path = ComputePath(
-        packs_sequences=module.packs_sequences or run.config.sequences_per_example > 1,
-        is_plain=False,
-    )
-    return [path, replace(path, shares_prefixes=True)] if module.shares_prefixes else [path]
 
 
 def _judge(run: Run, difference: GradientDifference | None) -> str:

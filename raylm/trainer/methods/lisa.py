@@ -74,9 +74,13 @@ class Lisa(Method):
     def freeze_for_planning(self, module: LossModule, precision: str) -> None:
         """Keeps the largest blocks active, and casts the others' matrices to the dtype they have under the strategy.
 
-        Ties go to the last blocks, whose backward pass runs while all activations are still in memory.
+        Ties go to the last blocks, whose backward pass runs while all activations are still in memory. But if the
+        embeddings are frozen, activations are only kept from the first active block on, so the first block leads.
         """
-        blocks = nn.ModuleList(sorted(get_decoder_blocks(module.model), key=_count_trained_elements))
+        in_order = list(get_decoder_blocks(module.model))
+        if not any(weight.requires_grad for weight in module.model.get_input_embeddings().parameters()):
+            in_order.append(in_order.pop(0))
+        blocks = nn.ModuleList(sorted(in_order, key=_count_trained_elements))
         active = set(blocks[-self.config.lisa.num_active_layers :].parameters())  # other blocks may share some of them
         for parameter in set(blocks.parameters()) - active:
             parameter.requires_grad_(False)

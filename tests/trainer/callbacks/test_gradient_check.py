@@ -15,9 +15,12 @@ from transformers.models.llama.modeling_llama import LlamaDecoderLayer
 from raylm.errors import KernelError, ModelError
 from raylm.models.fast_layers import FastLayer
 from raylm.objectives import gradients
+from raylm.runs.metrics import read_latest_metrics
 from raylm.trainer.strategies.base import SingleStrategy
+from tests.support.conversations import PAIRS, WriteDataset
 from tests.support.gradient_check import CHECK, CHECKPOINTING, LISA, SHARDED, ZERO3, advise, run_check, train_checked
 from tests.support.gradient_faults import AGREE, plant_fault, record_messages, scale_gradient
+from tests.support.in_process import train
 from tests.support.ranks import Ranks
 from tests.support.vision_models import build_vision_model
 from tests.trainer.support import CPU, Rows, load_module, make_config, read_checkpoint, run_in_process
@@ -77,15 +80,28 @@ def test_a_new_score_head_hides_no_fault(tiny_model_dir: Path, tmp_path: Path) -
         run_check(tiny_model_dir, tmp_path, CHECK, "objective.name=reward")
 
 
-@pytest.mark.parametrize(("fault", "settings"), [("scale", []), ("shared", []), ("shared", ["objective.name=simpo"])])
-def test_faulty_attention_stops_the_run_and_the_advice_works(
-    fault: str, settings: list[str], tiny_model_dir: Path, tmp_path: Path
-) -> None:
-    with plant_fault(fault, "segments"):
+def test_faulty_attention_stops_the_run_and_the_advice_works(tiny_model_dir: Path, tmp_path: Path) -> None:
+    with plant_fault("scale", "segments"):
         with pytest.raises(KernelError):
-            run_check(tiny_model_dir, tmp_path, CHECK, *settings)
-        [message] = run_check(tiny_model_dir, tmp_path, CHECK, *settings, *advise(tiny_model_dir, tmp_path, *settings))
+            run_check(tiny_model_dir, tmp_path, CHECK)
+        [message] = run_check(tiny_model_dir, tmp_path, CHECK, *advise(tiny_model_dir, tmp_path))
     assert message.startswith(AGREE)
+
+
+def test_a_fault_that_only_trees_have_turns_sharing_off(
+    tiny_model_dir: Path, write_dataset: WriteDataset, tmp_path: Path
+) -> None:
+    data = write_dataset([("why " * 20 + question, answer) for question, answer in PAIRS[:4]])
+    config = make_config(tiny_model_dir, tmp_path, f"data={data}", "max_seq_len=256", "micro_batch_tokens=1024")
+
+    def read_norm(name: str, *settings: str) -> float:
+        train(config, [f"output={tmp_path / name}", "max_steps=1", "report_to=[]", *settings])
+        return float(read_latest_metrics(tmp_path / name)["train/grad_norm"])
+
+    expected = read_norm("right")
+    with plant_fault("shared", "segments"):
+        assert read_norm("unchecked") != pytest.approx(expected, rel=1e-3)
+        assert read_norm("checked", CHECK) == pytest.approx(expected, rel=1e-4)
 
 
 def test_a_score_head_alone_is_not_checked(tiny_model_dir: Path, tmp_path: Path) -> None:

@@ -12,6 +12,7 @@ from raylm.config.train import TrainConfig
 from raylm.runs.attempts import Attempt, pin_defaults
 from raylm.runs.run_dir import dump_stored_settings
 from raylm.training.data.steps import (
+    choose_lisa_interval,
     choose_steps,
     describe_choice,
     describe_steps,
@@ -43,6 +44,8 @@ def get_choice(config: TrainConfig) -> Choice:
     [
         (1, 50, (1, 5, 1024)),
         (50, 50, (1, 4, 1024)),
+        (110, 50, (1, 2.7, 1024)),
+        (120, 50, (2, 3.4, 1024)),
         (300, 50, (4, 2.7, 1024)),
         (300, 3000, (4, 2.7, 3000)),
         (5000, 50, (38, 1.6, 1024)),
@@ -68,6 +71,21 @@ def test_more_data_never_means_smaller_batches_or_far_fewer_steps(length: int) -
     assert steps.min() >= 200
     assert (steps / np.maximum.accumulate(steps)).min() > 0.88
     assert np.diff([order.global_batch_size for order in orders]).min() >= 0
+
+
+@pytest.mark.parametrize("settings", ["", "objective=dpo"])
+def test_ten_rows_more_or_fewer_dont_halve_the_training(settings: str) -> None:
+    config = load(settings)
+    table = make_length_table([50])
+    counts = np.arange(30, 1300)
+    examples = counts * [choose_steps(config, table, scale=count).num_epochs for count in counts]
+    ratios = examples[10:] / examples[:-10]
+    assert 0.9 < ratios.min() <= ratios.max() < 1.5
+
+
+@pytest.mark.parametrize(("num_steps", "expected"), [(3, 4), (60, 4), (200, 13), (300, 20), (10_000, 20)])
+def test_lisa_switches_more_often_in_a_short_run(num_steps: int, expected: int) -> None:
+    assert choose_lisa_interval(num_steps) == expected
 
 
 @pytest.mark.parametrize(

@@ -144,6 +144,14 @@ def test_an_unsharded_run_with_room_stores_its_activations(
     assert ("gradient_checkpointing=false" in describe_choice(config, chosen)) == expected
 
 
+def test_lisa_with_frozen_embeddings_plans_for_all_blocks_activations(describe: Describe) -> None:
+    """Any interval can draw the first block."""
+    configs = [describe("method=lisa", "num_active_layers=1", *more) for more in ([], ["freeze=[embed_tokens]"])]
+    trained, frozen = (search_layouts(config, describe_workload(config), cards(79, 1)) for config in configs)
+    assert frozen.stores_activations
+    assert frozen.memory.activations > 0.9 * trained.memory.activations
+
+
 def test_activations_are_stored_within_70_percent_of_the_memory(describe: Describe) -> None:
     config = describe("micro_batch_tokens=2048")
     workload = describe_workload(config)
