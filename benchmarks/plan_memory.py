@@ -304,7 +304,8 @@ def main() -> None:
     report: dict[str, dict[str, float]] = {}
     with tempfile.TemporaryDirectory() as scratch:
         data = Path(scratch) / "data.jsonl"
-        data.write_text('{"text": "one two three four five six seven eight nine ten"}\n' * 200)
+        text = "one two three four five six seven eight nine ten " * 500  # the plan's micro-batches must be full too
+        data.write_text(4 * (json.dumps({"text": text}) + "\n"))
         for size in CASES:
             model = PUBLISHED.get(size) or _model(size, Path(scratch))
             for method, strategy in CASES[size]:
