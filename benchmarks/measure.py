@@ -60,6 +60,7 @@ RUNS = {
     "speculation": "--prompts DATA/llamafactory-demo/alpaca_en_demo.json --rounds 3 --max-tokens 40 "
     "--concurrencies 1 4 8",
     "defaults": "--data DATA",  # only collects the cases that have been run
+    "model_rates": "",  # likewise
     "default_rates": "--data DATA",
     "plan_memory": "--only 5m-full-single,5m-full-fsdp,5m-full-zero3,5m-lora-single,5m-lisa-single,45m-full-single,"
     "13m-lisa-bf16-single,13m-lisa-bf16-fsdp,13m-lisa-bf16-zero3,smollm2-lora-single,smollm2-lisa-single",
@@ -98,11 +99,6 @@ REAL_SIZE = """## At real size
 `benchmarks/real_size.py CASE` runs whole commands once, and stores [each phase](../benchmarks/results/real_size). The
 1.7B cases train, evaluate and serve SmolLM2 on Banking77 at the default rates. The 8B case has random weights, and
 takes two steps with a kill in between before it exports and chats.
-"""
-MODEL_RATES = """## Default rates on other models
-
-`benchmarks/model_rates.py` compares the default learning rate with a sweep's choice on SmolLM2, Granite and Pythia.
-**This measurement is incomplete.** Run the script without arguments to see the results so far.
 """
 GPU_ESTIMATE = """## On a GPU: an estimate
 
@@ -205,7 +201,7 @@ def machine() -> str:
 def page() -> str:
     """Returns the text of docs/benchmarks.md: the comparisons of HEADLINES, and then the result of each script."""
     results = stored_results()
-    parts = [INTRODUCTION, *describe_headlines(results), *describe_real_size(), MODEL_RATES, GPU_ESTIMATE, DETAILS]
+    parts = [INTRODUCTION, *describe_headlines(results), *describe_real_size(), GPU_ESTIMATE, DETAILS]
     if missing := [f"`{format_heading(name)}`" for name in RUNS if name not in results]:
         parts.append(f"Not measured yet: {', '.join(missing)}.\n")
     for name, stored in results.items():

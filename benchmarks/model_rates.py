@@ -1,4 +1,4 @@
-"""Compares the default learning rate with the one that a sweep chooses, on three model families and two tasks.
+"""Compares the default learning rate with the one that a sweep chooses, on four model families and two tasks.
 
     python benchmarks/model_rates.py walk:pythia-snips seeds:pythia-snips    these experiments, in this order
     python benchmarks/model_rates.py 'walk:granite-*'                        one experiment on several cases
@@ -7,12 +7,14 @@
 The walk picks a rate by the loss on 100 validation rows, and 150 other rows score it by exact match. Unlike a sweep's
 trials, these take 200 steps, and only validate after the last. Each trial is stored in benchmarks/results/model_rates
 when it ends, and is never repeated. Several processes can run at once, and one waits if another is training the trial
-that it needs. rate_trials.py has the cases, and measure.py lists the datasets.
+that it needs. rate_trials.py has the cases, and measure.py lists the datasets. The last line of stdout is one JSON
+object.
 """
 
 import argparse
 import fnmatch
 import itertools
+import json
 import math
 import os
 import statistics
@@ -43,7 +45,6 @@ from raylm.evaluation.results import RowResult
 from raylm.evaluation.statistics import METRICS, Estimate, compare_paired, estimate_metric
 from raylm.runs.log_setup import set_up_logging
 from raylm.storage.locks import lock_file
-from raylm.training.data.steps import choose_lisa_interval
 from raylm.tuning.sweep_dir import SweepDir
 from raylm.tuning.trial_configs import TrialConfigs
 from raylm.tuning.trials import Trial, TrialReport
@@ -52,6 +53,8 @@ from raylm.tuning.walk import RateWalk
 OTHER_SEEDS = (1, 2)
 LARGER_BATCH = 4
 SHORT_RUN_STEPS = 60
+NUM_LISA_INTERVALS = 15
+"""With two layers each, that's as many turns as SmolLM2 has layers."""
 GRANITE_MULTIPLIERS = {"q_proj": 1 / 8, "o_proj": 0.263, "output_linear": 0.263}
 """How much Granite scales each layer's output compared with Llama: attention scores by 1/64 instead of 1/8, and
 residual branches by 0.263. Its other two multipliers are on the embeddings and logits, which LoRA doesn't train."""
@@ -156,9 +159,9 @@ def cancel_multipliers(case: Case, default: Settings, store: Store) -> Iterator[
 
 
 def shorten_interval(case: Case, default: Settings, store: Store) -> Iterator[Settings]:
-    """Compares LISA's longest interval with the default, which follows the run's length."""
+    """Compares LISA's interval with one that follows the run's length."""
     yield default
-    yield replace(default, overrides={"lisa.interval_steps": choose_lisa_interval(default.num_steps)})
+    yield replace(default, overrides={"lisa.interval_steps": default.num_steps // NUM_LISA_INTERVALS})
 
 
 def shorten_interval_in_short_run(case: Case, default: Settings, store: Store) -> Iterator[Settings]:
@@ -247,10 +250,11 @@ def run_jobs(jobs: Sequence[Job], store: Store, *, data: Path, work: Path) -> li
 
 
 def print_results(store: Store) -> None:
-    """Prints the summary, and then every experiment's trials, as Markdown."""
-    for table in (summarize_walks(store), list_trials(store)):
-        for lines in tables(table):
-            print(*lines, sep="\n", end="\n\n")
+    """Prints the summary, and then every experiment's trials, as Markdown and as JSON."""
+    result = summarize_walks(store) | list_trials(store)
+    for lines in tables(result):
+        print(*lines, sep="\n", end="\n\n")
+    print(json.dumps(result))
 
 
 def summarize_walks(store: Store) -> Table:
@@ -280,7 +284,7 @@ def list_trials(store: Store) -> Table:
     table = {}
     for job in JOBS:
         results = [store.read(job.case, settings) for settings in job.experiment.start(job.case, store)]
-        if not any(results[1:]):
+        if all(result in (None, results[0]) for result in results):
             continue
         for number, result in enumerate(results, 1):
             if result:
@@ -301,7 +305,6 @@ def _describe_trial(result: Result, first: Result | None) -> dict[str, str]:
         "exact match": f"{result.accuracy:.1%}",
         "points over the first (95% interval)": _describe_gap(first, result) if first else "",
         "knowledge quiz": f"{result.quiz.count('1') / len(result.quiz):.1%}" if result.quiz else "",
-        "CPU minutes": f"{result.cpu_s / 60:.1f}",
     }
 
 

@@ -211,7 +211,7 @@ def _work(options: argparse.Namespace) -> None:
     vocabulary = model.config.vocab_size
     for step in range(options.steps):
         if lisa:  # one step early, so that the blocks of the third step have optimizer state
-            strategy.train_only(lisa.select_parameters(module, (step + 1) // config.lisa.interval))
+            strategy.train_only(lisa.select_parameters(module, (step + 1) // config.lisa.interval_steps))
         if options.allocations and late and step == 1:
             gc.collect()
             base = _held() - held_before

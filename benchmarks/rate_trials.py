@@ -21,7 +21,7 @@ import raylm
 from benchmarks.defaults import BANKING, ROOT, SNIPS, Dataset, read_slots
 from benchmarks.measure import machine
 from raylm.config.train import TrainConfig
-from raylm.config.trainer import MAX_LISA_INTERVAL, METHODS
+from raylm.config.trainer import METHODS, LisaConfig
 from raylm.data.snapshots.objects import load_with_objects
 from raylm.errors import DivergenceError
 from raylm.optim.learning_rate import StepNoise, choose_learning_rate
@@ -118,7 +118,9 @@ DATASETS = {SNIPS.name: replace(SNIPS, max_tokens=48), BANKING.name: replace(BAN
 SMOLLM2 = Model("HuggingFaceTB/SmolLM2-135M-Instruct", width=576)
 PYTHIA = Model("EleutherAI/pythia-160m", width=768)
 GRANITE = Model("ibm-granite/granite-4.0-350m", width=1024)
-WEIGHT_RMS = {SMOLLM2: 0.1526, PYTHIA: 0.02317, GRANITE: 0.02018}
+PYTHIA_70M = Model("EleutherAI/pythia-70m", width=512)
+GPT2 = Model("openai-community/gpt2", width=768)
+WEIGHT_RMS = {SMOLLM2: 0.1526, PYTHIA: 0.02317, GRANITE: 0.02018, PYTHIA_70M: 0.02464, GPT2: 0.1295}
 """From `measure_weight_rms`."""
 _CASES = [
     Case("pythia-snips", PYTHIA, SNIPS.name),
@@ -128,6 +130,9 @@ _CASES = [
     Case("granite-snips", GRANITE, SNIPS.name),
     Case("granite-banking", GRANITE, BANKING.name),
     Case("granite-banking-400", GRANITE, BANKING.name, num_train_rows=400),  # Snips has too few rows
+    # These were added after the rule for small batches, to test it on small weights and on large ones.
+    Case("pythia70m-banking", PYTHIA_70M, BANKING.name),
+    Case("gpt2-banking", GPT2, BANKING.name),
 ]
 CASES = {case.name: case for case in _CASES}
 
@@ -137,7 +142,7 @@ def choose_defaults(case: Case, method: str = "lora", *, is_large_batch: bool = 
     batch_size = choose_batch_size(case.num_train_rows, TYPICAL_ROW_TOKENS)
     noise = None if is_large_batch else StepNoise(batch_size, lambda: WEIGHT_RMS[case.model])
     rate = choose_learning_rate(method, "sft", "adamw", case.model.width, noise)
-    overrides = {"lisa.interval_steps": MAX_LISA_INTERVAL} if METHODS[method].rotates_blocks else {}
+    overrides = {"lisa.interval_steps": LisaConfig().interval_steps} if METHODS[method].rotates_blocks else {}
     return Settings(method, rate, batch_size, MIN_STEPS, overrides=overrides)
 
 

@@ -17,7 +17,6 @@ AUTO_SCHEDULE = "cosine"
 _AUTO_WARMUP_RATIO = 0.05
 _DEFAULT_SAVE_INTERVAL_S = 600.0
 MAX_AUTO_EVALUATIONS = 10
-MAX_LISA_INTERVAL = 20
 MIN_AUTO_MICRO_BATCH_TOKENS = 1024
 """With fewer tokens in a micro-batch, a fast GPU mostly waits for Python to launch its kernels."""
 
@@ -310,13 +309,8 @@ class LisaConfig(BaseConfig):
 
     num_active_layers: int = Field(default=2, ge=1)
     """Number of decoder blocks to train at a time."""
-    interval_steps: Annotated[int, Field(ge=1)] | Literal["auto"] = "auto"
-    """Pick new blocks every N optimizer steps. `auto`: 20, or as few as 4 in a short run, to reach more blocks."""
-
-    @property
-    def interval(self) -> int:
-        """`interval_steps`, or a long run's until it has been chosen (training/data/steps.py)."""
-        return MAX_LISA_INTERVAL if self.interval_steps == "auto" else self.interval_steps
+    interval_steps: int = Field(default=20, ge=1)
+    """Pick new blocks every N optimizer steps."""
 
 
 class FsdpConfig(BaseConfig):

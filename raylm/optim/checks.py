@@ -39,7 +39,7 @@ def check_optimizer_use(config: TrainConfig) -> None:
         refuse(f"method={method}: bitsandbytes never frees frozen blocks' paged memory", remedy)
     if spec.estimates_curvature and config.method.rotates_blocks:
         hessian_interval = int({**spec.options, **config.optimizer.options}["hessian_interval_steps"])
-        interval = config.lisa.interval
+        interval = config.lisa.interval_steps
         if interval % hessian_interval:
             problem = f"{interval} is not a multiple of {name}'s hessian_interval_steps={hessian_interval}"
             raise ConfigError("lisa.interval_steps", f"{problem}: blocks would start without an estimate.")

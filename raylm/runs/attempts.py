@@ -166,8 +166,6 @@ def pin_defaults(config: TrainConfig, earlier: Attempt) -> TrainConfig:
         pinned["data.max_seq_len"] = stored["data"]["max_seq_len"]
     if config.optimizer.learning_rate == "auto":
         pinned["optimizer.learning_rate"] = stored["optimizer"]["learning_rate"]
-    if config.method.rotates_blocks and config.lisa.interval_steps == "auto":
-        pinned["lisa.interval_steps"] = stored["lisa"]["interval_steps"]
     if config.rollout and config.rollout.max_tokens == "auto" and stored.get("rollout"):
         pinned["rollout.max_tokens"] = stored["rollout"]["max_tokens"]
     return config.replace(pinned).replace_auto(

@@ -36,7 +36,7 @@ def log_overview(
         return
     config = job.config
     workers = ", ".join(f"{count} on {name}" for name, count in Counter(place.device for place in places).items())
-    checkpointing = "gradient checkpointing" if config.training.gradient_checkpointing else ""
+    checkpointing = "gradient checkpointing" if config.training.checkpointing_interval else ""
     rows = [
         ("method", f"{load_method(config).describe()}, objective {config.objective.name}"),
         ("workers", ", ".join(filter(None, (workers, precision, _describe_strategy(config), checkpointing)))),

@@ -135,7 +135,7 @@ def begin_attempt(run: OpenRun, data: PreparedData, layout: Layout, resources: R
     Raises:
         CheckpointError: The data doesn't match the attempt that it continues.
     """
-    config = run.resolved.fit_to_steps(layout.apply(data.steps.apply(run.config)), data.order.num_steps)
+    config = run.resolved.fit_rate_to_batch(layout.apply(data.steps.apply(run.config)))
     resources = replace(resources, engine_gpu_share=layout.engine_gpu_share)
     if not config.cluster.is_elastic:
         resources = replace(resources, num_workers=config.cluster.max_workers)

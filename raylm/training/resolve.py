@@ -43,7 +43,6 @@ from raylm.models.resolved import ResolvedModel
 from raylm.models.rope import get_max_positions
 from raylm.optim.checks import check_optimizer_use
 from raylm.optim.learning_rate import StepNoise, choose_learning_rate
-from raylm.optim.registry import get_optimizer_spec
 from raylm.runs.attempts import pin_defaults
 from raylm.runs.metrics import list_run_metrics
 from raylm.runs.parents import use_links, warn_if_parent_changed
@@ -54,7 +53,6 @@ from raylm.storage.cache import choose_cache
 from raylm.storage.filesystem import get_scheme
 from raylm.storage.remote_path import parse_path
 from raylm.trainer.callbacks.load import load_callback
-from raylm.training.data.steps import choose_lisa_interval
 from raylm.training.resume.fingerprint import digest_code
 from raylm.training.resume.pins import HubPins
 from raylm.training.resume.point import find_origin, find_resumed_attempt
@@ -90,16 +88,11 @@ class ResolvedRun:
         """See `Attempt.aliases`."""
         return [next(files).aliases for _, files in groupby(self.train_files, lambda file: file.source)]
 
-    def fit_to_steps(self, config: TrainConfig, num_steps: int) -> TrainConfig:
-        """Returns this run's `config`, whose batch size has been chosen, with the defaults that depend on its steps."""
-        if self.has_auto_rate:
-            config = resolve_learning_rate(config.replace({"optimizer.learning_rate": "auto"}))
-        if config.method.rotates_blocks and config.lisa.interval_steps == "auto":
-            # Such an optimizer needs whole intervals between its estimates (optim/checks.py).
-            is_fixed = get_optimizer_spec(config.optimizer.name).estimates_curvature
-            interval = config.lisa.interval if is_fixed else choose_lisa_interval(num_steps)
-            config = config.replace({"lisa.interval_steps": interval})
-        return config
+    def fit_rate_to_batch(self, config: TrainConfig) -> TrainConfig:
+        """Returns this run's `config`, whose batch size has been chosen, with its final learning rate."""
+        if not self.has_auto_rate:
+            return config
+        return resolve_learning_rate(config.replace({"optimizer.learning_rate": "auto"}))
 
     def open_train(self, prompts: PromptOptions | None = None) -> FileDataset:
         """Returns `data.train` with its pinned files. With `prompts`, its rows are read as prompts."""

@@ -137,7 +137,7 @@ def test_a_sweeps_checkpoints_are_replayed_only_if_that_predicts_the_measured_co
 def test_every_script_is_measured() -> None:
     tools = {"measure", "charts", "headlines", "rounds", "optimizer_table", "rate_trials", "sft_data", "watching"}
     scripts = {file.stem for file in (measure.ROOT / "benchmarks").glob("[!_]*.py")} - tools
-    assert scripts == {*(Path(measure.get_script(name)).stem for name in measure.RUNS), "real_size", "model_rates"}
+    assert scripts == {*(Path(measure.get_script(name)).stem for name in measure.RUNS), "real_size"}
     assert {file.stem for file in measure.RESULTS.iterdir()} <= scripts | set(measure.RUNS)
 
 

@@ -121,7 +121,7 @@ def test_the_choice_of_auto_is_stored_and_survives_a_resume(start: Start, tmp_pa
     job = start(data)
     stored = read_attempts(job.run_dir.path)[-1].load_config()
     assert stored.training.global_batch_size == 2
-    assert stored.training.num_epochs == pytest.approx(2.5, abs=0.3 if data else 0), "the first window is a sample"
+    assert stored.training.num_epochs == pytest.approx(2.7, abs=0.3 if data else 0), "the first window is a sample"
     save(job, 1)
     resumed = start(data, RESUME, {"cluster.num_workers": 3, "training.micro_batch_tokens": 32})
     assert job.num_steps == resumed.num_steps == round(80 * stored.training.num_epochs)

@@ -44,10 +44,10 @@ class Lisa(Method):
 
     def describe(self) -> str:
         layers = format_count(self.config.lisa.num_active_layers, "active layer")
-        return f"{super().describe()} ({layers} for {format_count(self.config.lisa.interval, 'step')} each)"
+        return f"{super().describe()} ({layers} for {format_count(self.config.lisa.interval_steps, 'step')} each)"
 
     def before_step(self, run: Run) -> None:
-        interval = run.step // self.config.lisa.interval
+        interval = run.step // self.config.lisa.interval_steps
         if interval != self._interval:
             self._interval = interval
             self.select_weights(run)
@@ -55,7 +55,7 @@ class Lisa(Method):
             details.info("step %d: %s trains blocks %s", run.step + 1, self.config.training.method.upper(), layers)
 
     def select_weights(self, run: Run) -> None:
-        interval = run.step // self.config.lisa.interval
+        interval = run.step // self.config.lisa.interval_steps
         run.strategy.train_only(self.select_parameters(run.strategy.module, interval))
 
     def choose_layers(self, num_layers: int, interval: int) -> list[int]:

@@ -14,7 +14,6 @@ from functools import partial
 
 from raylm.config.objective import SUPERVISED, ObjectiveConfig
 from raylm.config.train import TrainConfig
-from raylm.config.trainer import MAX_LISA_INTERVAL
 from raylm.data.batching.sampler import BatchOrder, count_epoch_examples
 from raylm.data.tokenization.table import TokenTable
 from raylm.optim.schedules import compute_learning_rate_factor
@@ -37,10 +36,6 @@ _MAX_PREFERENCE_EPOCHS = 2
 _ONLINE_PROMPTS = 8
 _MIN_ONLINE_STEPS = 100
 """Online runs have no limit on epochs, because a repeated prompt gets new rollouts."""
-_LISA_INTERVALS = 15
-"""With two blocks each, that's as many turns as a typical model has blocks."""
-_MIN_LISA_INTERVAL = 4
-"""A block starts each turn without optimizer state."""
 _SETTINGS = ("global_batch_size", "num_epochs", "micro_batch_tokens")
 _FEW_STEPS_PER_EPOCH = 10
 _FEW_STEPS = 50
@@ -94,11 +89,6 @@ def choose_batch_size(num_examples: float, mean_tokens: float) -> int:
         num_examples / _MIN_STEPS_PER_EPOCH, _BATCH_PER_ROOT * math.sqrt(num_examples), _MAX_STEP_TOKENS / mean_tokens
     )
     return max(1, round(batch_size))
-
-
-def choose_lisa_interval(num_steps: int) -> int:
-    """Returns the default `lisa.interval_steps` for a run of this length."""
-    return min(MAX_LISA_INTERVAL, max(_MIN_LISA_INTERVAL, num_steps // _LISA_INTERVALS))
 
 
 def build_order(steps: Steps, count_examples: Callable[[int], float]) -> BatchOrder:
@@ -158,8 +148,6 @@ def describe_choice(requested: TrainConfig, chosen: TrainConfig) -> str:
         overrides.append(f"strategy={chosen.strategy}")
     if requested.training.gradient_checkpointing == "auto" and chosen.training.gradient_checkpointing is False:
         overrides.append("gradient_checkpointing=false")
-    if chosen.lisa.interval_steps != requested.lisa.interval_steps:
-        overrides.append(f"lisa.interval_steps={chosen.lisa.interval_steps}")
     if chosen.rollout and requested.rollout and requested.rollout.max_tokens == "auto":
         overrides.append(f"max_tokens={chosen.rollout.max_tokens}")
     if chosen.optimizer.learning_rate != requested.optimizer.learning_rate:

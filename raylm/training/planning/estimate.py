@@ -71,7 +71,7 @@ def plan_training(
     order = plan_order(chosen_steps, data.table, scale=data.scale)
     workload = Workload(data.table, order, is_complete=data.exact)
     best = search_layouts(requested, workload, machines)
-    chosen_config = resolved.fit_to_steps(chosen_steps.apply(best.config), order.num_steps)
+    chosen_config = resolved.fit_rate_to_batch(chosen_steps.apply(best.config))
     config = resolve_checkpointing(chosen_config, device)
     workers = config.cluster.max_workers
     precision = best.estimator.precision

@@ -12,7 +12,6 @@ from raylm.config.train import TrainConfig
 from raylm.runs.attempts import Attempt, pin_defaults
 from raylm.runs.run_dir import dump_stored_settings
 from raylm.training.data.steps import (
-    choose_lisa_interval,
     choose_steps,
     describe_choice,
     describe_steps,
@@ -81,11 +80,6 @@ def test_ten_rows_more_or_fewer_dont_halve_the_training(settings: str) -> None:
     examples = counts * [choose_steps(config, table, scale=count).num_epochs for count in counts]
     ratios = examples[10:] / examples[:-10]
     assert 0.9 < ratios.min() <= ratios.max() < 1.5
-
-
-@pytest.mark.parametrize(("num_steps", "expected"), [(3, 4), (60, 4), (200, 13), (300, 20), (10_000, 20)])
-def test_lisa_switches_more_often_in_a_short_run(num_steps: int, expected: int) -> None:
-    assert choose_lisa_interval(num_steps) == expected
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""Defaults that depend on a run's batch size and length are the same in a run, its plan, a sweep and a resumed run."""
+"""The default learning rate depends on the batch size, which isn't known until the data has been read."""
 
 from pathlib import Path
 from typing import Any
@@ -44,18 +44,7 @@ def test_a_large_batch_or_a_given_rate_stays(
     assert read_last_settings(tmp_path / "run")["optimizer"]["learning_rate"] == expected
 
 
-def test_an_extended_lisa_run_keeps_its_interval(settings: dict[str, Any], tmp_path: Path) -> None:
-    lisa = ["method=lisa", "num_active_layers=1"]
-    train(settings, lisa)
-    train(settings, [*lisa, "resume=auto", "max_steps=1000", "max_time_s=0.001"])
-    attempts = read_attempts(tmp_path / "run")
-    assert [(attempt.num_steps, attempt.settings["lisa"]["interval_steps"]) for attempt in attempts] == [
-        (1, 4),
-        (1000, 4),
-    ]
-    assert (
-        "lisa.interval_steps=20"
-        in raylm.plan(
-            settings, [*lisa, "max_steps=1000", f"output={tmp_path / 'new'}"], tokens_per_second=1
-        ).auto_settings
-    )
+def test_a_resumed_run_keeps_its_rate(settings: dict[str, Any], tmp_path: Path) -> None:
+    train(settings, ["learning_rate=0.005"])
+    train(settings, ["resume=auto", "max_steps=2"])
+    assert read_last_settings(tmp_path / "run")["optimizer"]["learning_rate"] == 5e-3
