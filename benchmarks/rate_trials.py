@@ -132,6 +132,7 @@ _CASES = [
     Case("granite-banking-400", GRANITE, BANKING.name, num_train_rows=400),  # Snips has too few rows
     # These were added after the rule for small batches, to test it on small weights and on large ones.
     Case("pythia70m-banking", PYTHIA_70M, BANKING.name),
+    Case("pythia70m-snips", PYTHIA_70M, SNIPS.name),
     Case("gpt2-banking", GPT2, BANKING.name),
 ]
 CASES = {case.name: case for case in _CASES}
