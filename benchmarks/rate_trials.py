@@ -75,7 +75,7 @@ class Result:
         validation_loss: Nats per token after the last step, or None if the trial diverged. The same for `test_loss`.
         answers: One character per test row: 1 for an exact match, and 0 otherwise.
         cpu_s: CPU seconds for training and scoring.
-        quiz: Like `answers`, for the quickstart's knowledge quiz. Only Granite takes it, and its first trials didn't.
+        quiz: Like `answers`, for the quickstart's knowledge quiz. Empty if the trial didn't take it.
     """
 
     case: Case
