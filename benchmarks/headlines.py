@@ -85,7 +85,8 @@ HEADLINES = (
         measured="This is the same comparison, with linear attention in three of four blocks.",
         depends_on_cpu="partly",
         reason="raylm computes as few tokens as it does for the Llama, on any device. On a CPU, both sides use "
-        "Transformers' PyTorch code for linear attention instead of a kernel.",
+        "Transformers' PyTorch code for linear attention instead of a kernel. With it, TRL is faster on the "
+        "[datasets that share less](#sft_throughputpy-hybrid).",
     ),
     Headline(
         title="DPO",
