@@ -17,7 +17,7 @@ import statistics
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from raylm.config.objective import OBJECTIVES
+from raylm.config.objective import OBJECTIVES, SUPERVISED
 from raylm.config.trainer import METHODS
 from raylm.errors import ConfigError
 from raylm.optim.registry import get_optimizer_spec, is_own_optimizer
@@ -60,6 +60,14 @@ class StepNoise:
     batch_size: int
     measure_weights: Callable[[], float | None]
 
+    def limit(self, width_factor: float) -> float:
+        """Returns as much of a width factor as these steps can take."""
+        usual_limit = math.sqrt(self.batch_size)
+        if self.batch_size >= _MIN_LARGE_BATCH or width_factor <= usual_limit:
+            return width_factor
+        weight_scale = (self.measure_weights() or 0) / _REFERENCE_WEIGHT_RMS
+        return min(width_factor, usual_limit * max(1, weight_scale))
+
 
 def choose_learning_rate(
     method: str, objective: str, optimizer: str, width: int | None, noise: StepNoise | None = None
@@ -89,10 +97,9 @@ def suggest_learning_rates(
     factor = min(METHODS[method].rate_factor, scaling.max_method_factor) * OBJECTIVES[objective].rate_factor
     if width and METHODS[method].trains_blocks:
         width_factor = min(_MAX_WIDTH_FACTOR, _REFERENCE_WIDTH / width)
-        has_highest_rate = METHODS[method].adapter and OBJECTIVES[objective].rate_factor == 1
-        if has_highest_rate and width_factor > 1 and noise and noise.batch_size < _MIN_LARGE_BATCH:
-            weight_scale = (noise.measure_weights() or _REFERENCE_WEIGHT_RMS) / _REFERENCE_WEIGHT_RMS
-            width_factor = min(width_factor, max(1, weight_scale) * math.sqrt(noise.batch_size))
+        is_supervised = OBJECTIVES[objective].row_kind == SUPERVISED  # the others have lower rates, or many rollouts
+        if noise and is_supervised and METHODS[method].adapter and scaling.width_exponent:
+            width_factor = noise.limit(width_factor)
         factor *= width_factor**scaling.width_exponent
     low, high = (float(f"{rate * factor:.6g}") for rate in spec.learning_rates)
     return low, high

@@ -146,16 +146,19 @@ def read_range(repository: str, kind: RepoType, commit: str, name: str, start: i
         ConnectionError: The request fails.
     """
     from huggingface_hub import constants, hf_hub_url
-    from huggingface_hub.utils import build_hf_headers, http_backoff  # type: ignore[attr-defined]
+    from huggingface_hub.utils import build_hf_headers, http_stream_backoff  # type: ignore[attr-defined]
 
     with as_connection_error():
         address = hf_hub_url(repository, name, repo_type=kind, revision=commit)
         headers = {**build_hf_headers(), "Range": f"bytes={start}-{stop - 1}", "Accept-Encoding": "identity"}
-        response = http_backoff("GET", address, headers=headers, timeout=constants.HF_HUB_DOWNLOAD_TIMEOUT)
-        response.raise_for_status()
-    if len(response.content) != stop - start:
+        timeout_s = constants.HF_HUB_DOWNLOAD_TIMEOUT
+        with http_stream_backoff("GET", address, headers=headers, timeout=timeout_s) as response:
+            response.raise_for_status()
+            is_larger = int(response.headers.get("Content-Length", 0)) > stop - start
+            content = b"" if is_larger else response.read()  # it would be the whole file
+    if len(content) != stop - start:
         raise ConnectionError("the server at HF_ENDPOINT doesn't support range requests")
-    return response.content
+    return content
 
 
 def get_hub_cache() -> Path:

@@ -24,7 +24,9 @@ from raylm.utils.formatting import format_value
 Settings = dict[str, Any]
 Space = Mapping[str, Sequence[DimensionConfig]]
 OPTIMIZER_KEY = "optimizer.name"
-BATCH_SIZE_KEY = "training.global_batch_size"
+AUTO_BATCH_SIZE_KEY = "auto_batch_size"
+"""Not a setting: what `global_batch_size=auto` means for a sweep's data, once that has been read."""
+_BATCH_SIZE_KEY = "training.global_batch_size"
 SEED_KEY = "run.seed"
 _METHOD_KEY = "training.method"
 _OBJECTIVE_KEY = "objective.name"
@@ -69,8 +71,8 @@ def build_point(space: Space, base: Mapping[str, Any], choose: Callable[[str, Di
 
 
 def find_active_dimension(alternatives: Sequence[DimensionConfig], values: Mapping[str, Any]) -> DimensionConfig | None:
-    """Returns the first dimension whose conditions are met, or None. A suggested range is centered on the `auto`
-    learning rate.
+    """Returns the first dimension whose conditions are met, or None. A suggested range is centered on a large
+    batch's `auto` learning rate, and contains a small batch's.
 
     Raises:
         ConfigError: The optimizer is unknown.
@@ -94,25 +96,27 @@ def find_base_rate(values: Mapping[str, Any]) -> float:
     Raises:
         ConfigError: The rate is `auto`, and the optimizer is unknown or the user's own.
     """
-    return read_positive_number(values, LEARNING_RATE_KEY) or choose_learning_rate(*_describe_run(values))
+    if rate := read_positive_number(values, LEARNING_RATE_KEY):
+        return rate
+    noise = None
+    if batch_size := read_positive_number(values, _BATCH_SIZE_KEY) or values.get(AUTO_BATCH_SIZE_KEY):
+        measure_weights = partial(_measure_weights, str(values.get(_MODEL_KEY)), values.get("model.revision"))
+        noise = StepNoise(int(batch_size), measure_weights)
+    return choose_learning_rate(*_describe_run(values), noise)
 
 
-def _describe_run(values: Mapping[str, Any]) -> tuple[str, str, str, int | None, StepNoise | None]:
+def _describe_run(values: Mapping[str, Any]) -> tuple[str, str, str, int | None]:
     """Returns the arguments of `choose_learning_rate`. Tolerates an invalid method or objective, which the trial's own
     checks report later."""
     method = str(values.get(_METHOD_KEY))
     objective = str(values.get(_OBJECTIVE_KEY))
     model = values.get(_MODEL_KEY)
-    revision = values.get("model.revision")
-    width = _read_width(str(model), revision) if model else None
-    batch_size = read_positive_number(values, BATCH_SIZE_KEY)
-    noise = StepNoise(int(batch_size), partial(_measure_weights, str(model), revision)) if batch_size else None
+    width = _read_width(str(model), values.get("model.revision")) if model else None
     return (
         method if method in METHODS else "full",
         objective if objective in OBJECTIVES else "sft",
         str(values.get(OPTIMIZER_KEY)),
         width,
-        noise,
     )
 
 

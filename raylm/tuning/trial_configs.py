@@ -34,7 +34,7 @@ from raylm.storage.filesystem import get_scheme
 from raylm.training.resolve import ResolvedRun, resolve, resolve_with_tokenizer
 from raylm.tuning.resources import count_local_cpus
 from raylm.tuning.space import (
-    BATCH_SIZE_KEY,
+    AUTO_BATCH_SIZE_KEY,
     OPTIMIZER_KEY,
     SEED_KEY,
     Settings,
@@ -276,8 +276,7 @@ class TrialConfigs:
 
     def note_batch_size(self, batch_size: int | None) -> None:
         """Records what `global_batch_size=auto` means for this sweep's data, since the default rate depends on it."""
-        if self.base_settings.get(BATCH_SIZE_KEY) == "auto" and batch_size:
-            self.base_settings[BATCH_SIZE_KEY] = batch_size
+        self.base_settings[AUTO_BATCH_SIZE_KEY] = batch_size
 
     def trial_dir(self, number: int) -> Path:
         """Returns a trial's run directory, or its working copy."""

@@ -55,7 +55,9 @@ def test_a_small_batch_limits_a_narrow_models_rate(batch_size: int, weight_rms: 
     [
         ("lora", "sft", 576, 16),
         ("lora", "sft", 4096, 1),
+        ("lora", "sft", 2048, 4),
         ("lora", "dpo", 576, 1),
+        ("lora", "raft", 576, 8),
         ("lisa", "sft", 576, 1),
         ("full", "sft", 576, 1),
     ],

@@ -24,6 +24,7 @@ class FakeHub:
     commits: dict[str, dict[str, bytes]] = field(default_factory=dict)
     sent_bytes: int = 0
     is_cdn_down: bool = False
+    ignores_ranges: bool = False
     is_silent: bool = False
     """Whether requests get no answer, as behind a firewall."""
     num_drops: int = 0
@@ -94,9 +95,10 @@ class _Handler(BaseHTTPRequestHandler):
         if self.hub.is_cdn_down or "Authorization" in self.headers:  # the token must not follow the redirect
             self._send(410)
             return
-        first, last = map(int, re.findall(r"\d+", self.headers["Range"] or f"0-{len(content) - 1}"))
+        wanted = None if self.hub.ignores_ranges else self.headers["Range"]
+        first, last = map(int, re.findall(r"\d+", wanted or f"0-{len(content) - 1}"))
         self.hub.sent_bytes += last + 1 - first
-        self._send(206 if self.headers["Range"] else 200, content[first : last + 1])
+        self._send(206 if wanted else 200, content[first : last + 1])
 
     def _send(self, status: int, body: bytes = b"", headers: dict[str, str] | None = None) -> None:
         self.send_response(status)

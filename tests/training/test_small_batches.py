@@ -34,6 +34,14 @@ def test_a_small_batch_lowers_the_rate_everywhere(settings: dict[str, Any], tmp_
     base = {"model.path": settings["model"], "data.train": settings["data"]}
     outline = outline_sweep(load_config(SweepConfig, {"base": base, "output": str(tmp_path / "sweep")}))
     assert outline.first[0]["optimizer.learning_rate"] == rate
+    space = {"training.global_batch_size": ["auto", 32]}
+    outline = outline_sweep(
+        load_config(SweepConfig, {"base": base, "output": str(tmp_path / "sweep"), "space": space, "search": "walk"})
+    )
+    starts = {
+        trial["training.global_batch_size"]: trial["optimizer.learning_rate"] for trial in reversed(outline.first)
+    }
+    assert starts == {"auto": rate, 32: 1e-3}
 
 
 @pytest.mark.parametrize(("change", "expected"), [("global_batch_size=16", 1e-3), ("learning_rate=0.005", 5e-3)])

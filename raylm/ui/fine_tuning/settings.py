@@ -66,7 +66,9 @@ def check_job(config: UiConfig, request: JobRequest) -> CheckedJob:
             from raylm.training.data.steps import choose_batch_size
             from raylm.training.resolve import resolve_learning_rate
 
-            batch_size = choose_batch_size(sum(source.used for source in rows.report.sources), mean_tokens=1)
+            report = rows.report
+            num_examples = report.sequences * (1 - report.for_evaluation / report.used)
+            batch_size = choose_batch_size(num_examples, mean_tokens=report.tokens / report.sequences)
             train_config = train_config.replace_auto(global_batch_size=batch_size)
             rate = multiplier * resolve_learning_rate(train_config).optimizer.peak_rate
             settings["optimizer.learning_rate"] = float(f"{rate:.12g}")

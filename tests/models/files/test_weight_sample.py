@@ -1,5 +1,6 @@
 import json
 import logging
+import tracemalloc
 from pathlib import Path
 
 import pytest
@@ -53,6 +54,18 @@ def test_a_failed_request_gets_a_warning(hub: FakeHub, caplog: pytest.LogCapture
     hub.failures["resolve"] = 403
     assert measure_weight_rms("org/rows") is None
     assert [record.levelno for record in caplog.records if record.name.endswith("weight_sample")] == [logging.WARNING]
+
+
+def test_a_mirror_without_ranges_doesnt_fill_the_memory(hub: FakeHub) -> None:
+    hub.commit(make_files(0.1) | {"model.safetensors": bytes(2**26)})
+    hub.ignores_ranges = True
+    tracemalloc.start()
+    try:
+        assert measure_weight_rms("org/rows") is None
+        _, peak_bytes = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert peak_bytes < 2**25
 
 
 def test_quantized_or_missing_weights_have_no_scale(tmp_path: Path) -> None:

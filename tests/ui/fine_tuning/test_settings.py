@@ -11,6 +11,7 @@ import openai
 import pytest
 from PIL import Image
 
+import raylm
 from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.config.ui import UiConfig
@@ -82,6 +83,16 @@ def test_the_validation_rows_are_counted_as_training_splits_them(api: Api, tmp_p
     assert checked.rows.num_validation_rows == len((tmp_path / HELD_OUT_FILE).read_text().splitlines()) > 0
     assert check(api, make_chats(9), validation_file=api.upload(make_chats(3))).rows.num_validation_rows == 3
     assert check(api, make_chats(9)).rows.num_validation_rows == 0
+
+
+def test_a_multiplier_applies_to_the_rate_for_the_runs_batch(api: Api, tmp_path: Path) -> None:
+    """The held-out rows take the batch from two down to one."""
+    rows = make_chats(120)
+    settings = check(api, rows, eval_ratio=0.2).settings
+    plan = raylm.plan(settings, [f"output={tmp_path / 'run'}"], tokens_per_second=1)
+    scaled = check(api, rows, eval_ratio=0.2, hyperparameters={"learning_rate_multiplier": 2}).settings
+    assert plan.global_batch_size == 1
+    assert f"learning_rate={scaled['optimizer.learning_rate'] / 2:g}" in plan.auto_settings
 
 
 def test_openais_pairs_weights_and_hyperparameters(api: Api) -> None:
