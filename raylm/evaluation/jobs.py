@@ -194,7 +194,9 @@ def read_dataset_jobs(config: EvaluateConfig, folder: str | None = None, model: 
         for index in (number * len(rows) // num_samples for number in range(num_samples)):
             rows[index] = replace(rows[index], is_sampled=True)
         num_files += len(files)
-        jobs.append(Job(source.metric_name, files, rows, source_rows=source_rows))
+        is_asked_for = has_answers and config.metrics and not (config.rewards or config.scores_answers or config.judge)
+        position = len(jobs) - 1 if is_asked_for else len(jobs)  # before the check for guessing, which wasn't
+        jobs.insert(position, Job(source.metric_name, files, rows, source_rows=source_rows))
     return jobs
 
 

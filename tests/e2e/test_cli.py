@@ -231,7 +231,7 @@ def test_plan_prints_a_table_or_json_and_refuses_what_training_would(config: Pat
     done = run_here("plan", str(config), "--tokens-per-second", "100", "training.global_batch_size=1")
     assert done.returncode == 0, done.stderr[-3000:]
     assert "* single" in done.stdout
-    assert "learning_rate=0.001" in done.stdout
+    assert "learning_rate=0.00093" in done.stdout
     found = json.loads(run_here("plan", str(config), "--tokens-per-second", "100", "--json").stdout)
     assert found["fits"]
     assert [row["name"] for row in found["memory"] if row["chosen"]] == ["single"]

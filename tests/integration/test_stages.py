@@ -61,4 +61,4 @@ def test_all_commands_name_the_same_step(
     assert read_named_steps() == {"6"}
     raylm.export_gguf("dpo", "dpo.gguf")
     assert read_named_steps() == {"6"}
-    assert after.results[0].scores["dpo"] != before.results[0].scores["dpo"]
+    assert after.results[-1].scores["dpo"] != before.results[-1].scores["dpo"]

@@ -194,7 +194,7 @@ def test_run_is_trained_from_a_uri_and_used_on_another_machine(
     assert set(result.rows_dataframe.model) == {"base", "one"}
     assert raylm.compare(*result.folders.values()).report == result.report
     assert list(result.folders) == ["base", "one"]
-    assert [rows["one"].problem for rows in result.near_duplicates.rows.values()] == [""]
+    assert {rows["one"].problem for rows in result.near_duplicates.rows.values()} == {""}
     assert raylm.merge_adapter(f"{RUN}/adapter", "merged").base == BASE
     assert in_process.train(settings, student).steps == 1
     (stored / "export/generation_config.json").write_bytes(b"{}")

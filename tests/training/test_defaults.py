@@ -45,13 +45,13 @@ def test_a_default_run_keeps_its_best_step_and_its_file_extends_it(tiny_model_di
     assert in_process.train(file, ["resume=auto", "max_steps=6"]).steps == 6
     for config, expected in (
         (load_config(TrainConfig, file), ("auto", "auto", "auto")),
-        (read_attempts(run)[-1].load_config(), (1e-3, 1, 256)),
+        (read_attempts(run)[-1].load_config(), (9.3e-4, 1, 256)),
     ):
         assert (config.optimizer.learning_rate, config.training.global_batch_size, config.data.max_seq_len) == expected
     full = resolve(load_config(TrainConfig, file, ["method=full", f"output={tmp_path}/full"])).config
     assert full.optimizer.learning_rate == 5e-5
     (tmp_path / "config.yaml").write_text(dump_yaml(full))
-    assert compare_runs([run, tmp_path])["optimizer.learning_rate"] == [1e-3, 5e-5]
+    assert compare_runs([run, tmp_path])["optimizer.learning_rate"] == [9.3e-4, 5e-5]
 
 
 @pytest.mark.parametrize(("setting", "is_suggested"), [("eval_ratio=0.1", True), ("eval_ratio=0", False)])

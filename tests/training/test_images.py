@@ -102,7 +102,7 @@ def test_an_evaluation_has_the_loss_of_training(vision_model_dir: Path, tmp_path
     rows = PictureRows(vision_model_dir, tmp_path)
     config = {"model": str(vision_model_dir), "data": str(tmp_path / "questions-0.jsonl")}
     result = raylm.evaluate(config, {"output": str(tmp_path / "evaluation"), "precision": "fp32"})
-    evaluated, _ = (one.scores["model"].value for one in result.results)
+    (evaluated,) = (one.scores["model"].value for one in result.results if one.metric == "loss")
     batch = rows.batch(range(len(rows.ids)))
     with torch.no_grad():
         loss = LossModule(load_model(ModelConfig(path=str(vision_model_dir)), CPU)).eval()(batch)[0]

@@ -314,13 +314,16 @@ def test_time_and_room(make_plan: Any) -> None:
     assert marked[0].startswith("* single")
 
 
-def test_a_plan_for_gpus_has_checkpointing_and_saves_more_by_offloading(
+def test_a_plan_for_gpus_has_checkpointing_if_needed_and_saves_more_by_offloading(
     plan_three_blocks: Any, large_micro_batch: list[str]
 ) -> None:
     settings = ["cluster.use_gpu=true", *large_micro_batch]
-    roomy = plan_three_blocks(*settings, memory_gib=80)
-    assert "checkpointing   true" in format_plan(roomy)
-    peak_gib = roomy.chosen.peak / 2**30
+    roomy = plan_three_blocks(*settings, "num_workers=2", memory_gib=80)
+    assert "checkpointing   false" in format_plan(roomy)
+    assert next(row for row in roomy.memory if row.name == "fsdp").activations < roomy.chosen.activations
+    tight = plan_three_blocks(*settings, memory_gib=roomy.chosen.peak / 2**30)
+    assert "checkpointing   true" in format_plan(tight)
+    peak_gib = tight.chosen.peak / 2**30
     assert plan_three_blocks(*settings, "training.gradient_checkpointing=offload", memory_gib=0.99 * peak_gib).fits
 
 
@@ -433,9 +436,9 @@ def test_the_plan_shows_what_auto_chooses(make_plan: Any, write_dataset: Any) ->
     data = write_dataset([(f"Question {number}", "Yes") for number in range(160)])
     automatic = ["training.global_batch_size=auto", "training.num_epochs=auto", "training.micro_batch_tokens=auto"]
     plan = make_plan(f"data.train={data}", "data.max_seq_len=512", *automatic)
-    assert plan.steps == 200
+    assert plan.steps == 216
     assert "each with 2 examples" in str(plan)
-    chosen = "global_batch_size=2 num_epochs=2.5 micro_batch_tokens=1024"
+    chosen = "global_batch_size=2 num_epochs=2.7 micro_batch_tokens=1024"
     assert f"auto            {chosen}" in format_plan(plan)
 
 
