@@ -390,7 +390,7 @@ def test_sweep_runs_as_a_job(submit: Submit, tiny_model_dir: Path, tmp_path: Pat
 def test_evaluate_runs_as_a_job(submit: Submit, tiny_model_dir: Path, tmp_path: Path) -> None:
     job = submit("raylm", "evaluate", str(tiny_model_dir), "data=eval.json", f"output={tmp_path}/evals")
     assert job.returncode == 0, job.stdout[-4000:]
-    (file,) = (tmp_path / "evals").glob("tiny-llama-*/*.jsonl")
+    (file,) = (tmp_path / "evals").glob("tiny-llama-*/eval.jsonl")
     losses = [json.loads(line)["nats"] for line in file.read_text().splitlines()]
     assert len(losses) == 6
     assert all(nats > 0 for nats in losses)
