@@ -108,7 +108,8 @@ def _list_grades(line: RowResult, other: RowResult, metrics: Collection[str]) ->
     if not {"wins", "reward"}.isdisjoint(line.get("unknown", ())):
         grades.append("unknown")
     elif "wins" in line:
-        grades.append("tie" if line["wins"] == other["wins"] else f"judged {'better' if line['wins'] else 'worse'}")
+        judgment = "judged better" if line["wins"] else "judged worse"
+        grades.append("tie" if line["wins"] == other["wins"] else judgment)
     elif "reward" in line:
         grades.append(f"reward {line['reward']:.4g}")
     elif "chrf" in metrics:

@@ -14,7 +14,7 @@ WIDTH = 512
 
 
 def make_files(std: float, *, num_shards: int = 1, dtype: torch.dtype = torch.bfloat16) -> dict[str, bytes]:
-    """Returns a model whose embeddings and norms have another scale than its matrices."""
+    """Returns a model whose embeddings and norms are on a different scale from its matrices."""
     torch.manual_seed(0)
     tensors = {"model.embed_tokens.weight": torch.randn(8, WIDTH)}
     for layer in range(4):
