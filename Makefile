@@ -8,6 +8,7 @@ VENV := .venv
 BIN := $(VENV)/bin
 STAMP := $(VENV)/.ready
 DEV_STAMP := $(VENV)/.ready-dev
+SUFFIX_STAMP := $(VENV)/.ready-suffix
 CUDA_VENV := .venv-cuda
 NEWEST_VENV := .venv-newest
 NEWEST_CUDA_VENV := .venv-newest-cuda
@@ -22,8 +23,8 @@ PYTEST := env -u PYTHONDONTWRITEBYTECODE $(BIN)/python -m pytest
 SUITE := fast
 PARALLEL := -n 2 --dist loadgroup --no-loadscope-reorder --max-worker-restart=0
 
-.PHONY: setup setup-dev setup-newest check-choices flash-attn quickstart test test-integration test-slow test-gpu \
-	test-cuda-build test-newest test-ray-versions test-runtime-env test-slurm lint docs bench bench-gpu lock clean
+.PHONY: setup setup-dev setup-newest check-choices flash-attn suffix-decoding quickstart test test-integration test-slow \
+	test-gpu test-cuda-build test-newest test-ray-versions test-runtime-env test-slurm lint docs bench bench-gpu lock clean
 
 setup: $(STAMP)
 
@@ -51,6 +52,12 @@ flash-attn: setup
 		$(BIN)/pip install --disable-pip-version-check --no-deps --no-build-isolation \
 		$(shell grep -o 'flash-attn==[^"]*' pyproject.toml)
 
+suffix-decoding: $(SUFFIX_STAMP)
+
+$(SUFFIX_STAMP): $(STAMP)
+	@VENV=$(VENV) sh requirements/install.sh install_suffix_decoding
+	@touch $@
+
 # By default, PyTorch's threads spin while they wait, which makes the comparison many times slower on a busy machine.
 quickstart: setup
 	@OMP_WAIT_POLICY=PASSIVE $(BIN)/python examples/quickstart.py
@@ -58,14 +65,14 @@ quickstart: setup
 test: setup-dev
 	$(PYTEST) -m '$(SUITE)' $(PARALLEL) $(ARGS)
 
-test-integration: setup-dev
+test-integration: setup-dev suffix-decoding
 	$(PYTEST) -m integration $(PARALLEL) $(ARGS)
 
-test-slow: setup-dev
+test-slow: setup-dev suffix-decoding
 	$(PYTEST) -m slow $(PARALLEL) $(ARGS)
 
 # Two processes, because the first keeps GPU memory that vLLM needs in the second.
-test-gpu: setup-dev
+test-gpu: setup-dev suffix-decoding
 	$(PYTEST) -m gpu tests/gpu $(ARGS); status=$$?; $(PYTEST) -m gpu tests/e2e/test_chain.py tests/integration/test_sweeps.py tests/integration/test_layout.py $(ARGS) && exit $$status
 
 # Needs no GPU, but 10 GB of disk for the GPU packages. To run the fast suite with them:
@@ -122,7 +129,7 @@ docs: $(DOCS_STAMP)
 	PYTHONPATH="$(CURDIR)" $(DOCS_VENV)/bin/zensical build --config-file website/zensical.toml --clean --strict
 	@echo "To read the site at http://127.0.0.1:8400: python3 -m http.server -b 127.0.0.1 -d website/build/site 8400"
 
-bench: setup-dev
+bench: setup-dev suffix-decoding
 	$(BIN)/python benchmarks/measure.py $(ARGS)
 
 bench-gpu: setup-dev

@@ -1,7 +1,7 @@
 #!/bin/sh
 # Installs raylm from the lock files. Run it through make, which sets VENV and LOCKS (see docs/installation.md).
 #
-#   install.sh check_choices | install_raylm | install_dev | install_docs
+#   install.sh check_choices | install_raylm | install_dev | install_suffix_decoding | install_docs
 #
 # This is a shell script because it has to run before there's a Python. The installers' output goes to a log file, and
 # is shown only if they fail.
@@ -77,6 +77,16 @@ install_raylm() {
 install_dev() {
     echo "Installing the dev tools"
     install_packages --no-deps -r "$LOCKS/dev.lock" || fail_with_log
+}
+
+# vLLM 0.32 takes its suffix trees from arctic-inference, which has no wheel. Its setup.py imports PyTorch, so an isolated
+# build would download a second one.
+install_suffix_decoding() {
+    echo "Compiling arctic-inference for speculation=suffix (about a minute)"
+    export PATH="$(cd "$BIN" && pwd):$PATH" # for CMake
+    pip_install --no-deps cmake==4.5.2 nanobind==2.9.2 ninja || fail_with_log
+    pip_install --no-deps --no-build-isolation arctic-inference==0.3.0 ||
+        fail_with_log "It needs g++ and Python's headers (on Debian or Ubuntu: python3-dev)."
 }
 
 install_docs() {

@@ -22,6 +22,7 @@ class SpeculationSpec(NamedTuple):
     needs_model: bool = False
     """Whether `speculation.model` must be set."""
     accepts_model: bool = True
+    needs_gpu: bool = False
     gpu_method: str | None = None
     """vLLM's name for the method on a GPU, if it differs."""
 
@@ -30,12 +31,18 @@ SPECULATION_METHODS: Mapping[str, SpeculationSpec] = {
     # Copies what followed the same words earlier in the request. arXiv:2304.04487; vLLM's prompt lookup.
     # Under its plain name, vLLM would turn off async scheduling.
     "ngram": SpeculationSpec(6, accepts_model=False, gpu_method="ngram_gpu"),
+    # Also copies from the engine's earlier responses, so it learns a fine-tune's habits. arXiv:2411.04975.
+    "suffix": SpeculationSpec(8, accepts_model=False),
     # A small model with the target's vocabulary proposes. arXiv:2211.17192.
     "draft_model": SpeculationSpec(4, needs_model=True),
     # A head over the target's last hidden states proposes. arXiv:2401.15077.
     "eagle": SpeculationSpec(3, needs_model=True),
     # A head over the hidden states of three of the target's layers proposes. arXiv:2503.01840.
     "eagle3": SpeculationSpec(3, needs_model=True),
+    # A head over several of the target's layers proposes a whole block in one pass. arXiv:2602.06036.
+    "dflash": SpeculationSpec(7, needs_model=True),
+    # The same, with a bias for each token that depends on the token before it.
+    "dspark": SpeculationSpec(7, needs_model=True, needs_gpu=True),
     # The layers for multi-token prediction that the target was trained with propose. arXiv:2412.19437.
     # Gemma 4 publishes them as a separate model.
     "mtp": SpeculationSpec(1),
@@ -51,20 +58,20 @@ class SpeculationConfig(BaseConfig):
     MAIN_SETTING = "method"
 
     method: str
-    """`ngram`, `draft_model`, `eagle`, `eagle3` or `mtp`."""
+    """`suffix`, `ngram`, `draft_model`, `eagle`, `eagle3`, `dflash`, `dspark` or `mtp`."""
     model: Annotated[Location, Field(min_length=1), Mark.MODEL] | None = None
     """Draft model or head: Hub ID, folder or run directory."""
     num_speculative_tokens: Annotated[int, Field(ge=1, le=MAX_SPECULATIVE_TOKENS)] | None = None
-    """Maximum tokens proposed per step. Default: depends on the method, such as 6 for `ngram` and 4 for
-    `draft_model`."""
+    """Maximum tokens proposed per step. Default: depends on the method, such as 8 for `suffix`, 4 for `draft_model`,
+    and the head's block for `dflash` and `dspark`."""
     prompt_lookup_min: Annotated[int, Field(ge=1)] | None = None
     """`ngram`: minimum number of tokens that must match. Default: 2, or prompt_lookup_max if that is less."""
     prompt_lookup_max: Annotated[int, Field(ge=1)] | None = None
     """`ngram`: maximum number of tokens to match. Default: 4, or prompt_lookup_min if that is more."""
     off_above: Annotated[int, Field(ge=1)] | Literal["auto"] | None = "auto"
     """Pause speculation while more than this many requests are running; null never pauses. `auto`: null on a GPU. A CPU
-    has less spare compute, so drafts get shorter as more requests run at once, and stop above 8.
-    `benchmarks/speculation.py` shows when speculation stops helping."""
+    has less spare compute, so drafts get shorter as more requests run at once, and stop above 8. With vLLM 0.32,
+    `suffix` can't pause. `benchmarks/speculation.py` shows when speculation stops helping."""
 
     @field_validator("method")
     @classmethod

@@ -6,11 +6,12 @@ added tokens make one vocabulary larger, vLLM 0.32 drafts only the shared tokens
 
 import logging
 from collections.abc import Mapping
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
 from raylm.config.speculative import SpeculationConfig
-from raylm.engines.versions import supports_unequal_vocabularies
+from raylm.engines.versions import has_vllm_0_36, supports_unequal_vocabularies
 from raylm.errors import ConfigError, ModelError
 from raylm.models.files.download import fetch_model
 from raylm.models.files.folder import is_adapter, locate_model, read_config_json, resolve_model_folder
@@ -23,6 +24,7 @@ logger = logging.getLogger(__name__)
 CPU_WORKER_EXTENSION = "raylm.engines.patches.cpu.CpuWorkerExtension"
 """`worker_extension_cls` on a CPU, unless the user sets another. Without it, speculation samples wrong tokens."""
 _WHERE = "speculation.model"
+_BLOCK_METHODS = ("dflash", "dspark")
 _MTP_FAMILIES = ("qwen3_5", "qwen3_next", "qwen4_exp", "deepseek_v3", "glm4_moe", "ernie4_5_moe", "exaone_moe", "mimo")
 """Prefixes of model types that vLLM treats as MTP drafts, even if their config.json counts no MTP layers."""
 
@@ -89,25 +91,32 @@ def make_speculative_config(
         max_model_len: Maximum number of tokens of a request, by default the model's.
 
     Raises:
+        ConfigError: The method can't run on this device or with these packages.
         ModelError: The draft does not fit the model.
     """
+    if config.spec.needs_gpu and not use_gpu:
+        raise ConfigError("speculation.method", f"{config.method} needs a GPU.", "On a CPU, use suffix or draft_model.")
+    if config.method == "suffix" and not has_vllm_0_36():
+        config = _fit_to_arctic_inference(config)
     target_config = read_config_json(target)
     if config.method == "mtp" and config.model is None and target_config and not _has_mtp_layers(target_config):
         raise ModelError(
             "speculation.method",
             f"mtp needs a model with multi-token prediction layers, but {target} has none.",
             "If they're published separately, like Gemma 4's assistant, set speculation.model to them. Otherwise, "
-            "use eagle3 or ngram.",
+            "use eagle3 or suffix.",
         )
     if config.model is None:
         return config.build_speculative_config(use_gpu=use_gpu)
     draft = config.model if is_snapshot(Path(config.model)) else resolve_model_folder(config.model)
-    settings = config.build_speculative_config(draft, use_gpu=use_gpu)
     if is_adapter(fetch_model(draft, weights=False)):
         raise ModelError(
             _WHERE, f"{config.model} is a LoRA adapter, not a full model.", "Merge it: raylm adapter merge"
         )
     draft_config = read_config_json(draft)
+    if config.method in _BLOCK_METHODS and config.num_speculative_tokens is None:
+        config = config.replace({"num_speculative_tokens": _count_block_tokens(config.method, draft_config)})
+    settings = config.build_speculative_config(draft, use_gpu=use_gpu)
     if not target_config or not draft_config:  # Mistral's own format has no config.json
         return settings
     if config.method == "draft_model":
@@ -135,6 +144,30 @@ def fetch_draft(config: SpeculationConfig | None, engine: Mapping[str, Any]) -> 
     if config is None or config.model is None:
         return config
     return config.replace({"model": resolve_engine_folder(config.model, engine, is_draft=True)})
+
+
+def _fit_to_arctic_inference(config: SpeculationConfig) -> SpeculationConfig:
+    """Returns the config for vLLM 0.32's suffix decoding, whose engine dies if the draft length depends on the load."""
+    if isinstance(config.off_above, int):
+        problem = "can't be combined with method=suffix, which vLLM 0.32 can't pause."
+        raise ConfigError("speculation.off_above", problem, "Remove it.")
+    if find_spec("arctic_inference") is None:
+        remedy = "In raylm's source folder, run: make suffix-decoding (see docs/installation.md#suffix-decoding)."
+        raise ConfigError("speculation.method", "suffix needs the package arctic-inference.", remedy)
+    return config.replace({"off_above": None})
+
+
+def _count_block_tokens(method: str, head_config: Mapping[str, Any]) -> int | None:
+    """Returns how many tokens a DFlash or DSpark head was trained to propose at once, or None if it doesn't say.
+
+    A block starts with the last accepted token, whose position proposes one too if `sample_from_anchor` is set.
+    """
+    settings = {**head_config, **head_config.get("dflash_config", {})}
+    block_size = settings.get("block_size") or settings.get("dspark_block_size")
+    if not block_size:
+        return None
+    is_default = method == "dspark" and "speculators_config" not in settings
+    return block_size if settings.get("sample_from_anchor", is_default) else block_size - 1
 
 
 def _has_mtp_layers(model_config: Mapping[str, Any]) -> bool:

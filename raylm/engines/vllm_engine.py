@@ -56,7 +56,11 @@ def make_engine_environment(kv_cache_gib: float, engine: Mapping[str, Any], *, u
 
 def make_cpu_environment(engine: Mapping[str, Any]) -> dict[str, str]:
     """Returns the environment variables of every vLLM engine on a CPU."""
-    environment = {"VLLM_CPU_OMP_THREADS_BIND": "nobind"}
+    environment = {
+        "VLLM_CPU_OMP_THREADS_BIND": "nobind",
+        # `ngram` runs on Numba, whose default thread pool resets PyTorch's thread count to all of the machine's cores.
+        "NUMBA_THREADING_LAYER": "workqueue",
+    }
     if engine.get("enforce_eager", True):
         # vLLM compiles some small functions even with enforce_eager. The first request with log-probabilities would
         # stall the engine for 10 to 20 s while C++ is compiled, and for 3 s if the result is cached.

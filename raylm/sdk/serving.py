@@ -51,7 +51,7 @@ def serve(
         max_model_len: Context length in tokens. Default: the model's, or as much as fits.
         dtype: The engine's data type.
         num_replicas: Number of engines, or `(min, max)` to autoscale.
-        speculation: Speculative decoding, such as `ngram` (docs/speculative-decoding.md).
+        speculation: Speculative decoding, such as `suffix` (docs/speculative-decoding.md).
         engine: vLLM options, such as `{"tensor_parallel_size": 2}`.
         settings: Any other setting (docs/configuration.md#raylm-serve).
 

@@ -97,6 +97,13 @@ def test_a_cpu_machine_gets_the_cpu_builds_and_a_few_lines(machine: Path) -> Non
     assert "flash-attn needs an NVIDIA GPU" in make(machine, "flash-attn").output
 
 
+def test_suffix_decoding_is_optional_and_brings_no_second_pytorch(machine: Path) -> None:
+    assert "arctic" not in make(machine, "test").calls
+    assert not make(machine, "suffix-decoding", FAIL="arctic").succeeded
+    assert "--no-deps --no-build-isolation arctic-inference==" in make(machine, "test-integration").calls
+    assert not make(machine, "suffix-decoding").calls
+
+
 @pytest.mark.parametrize(("target", "has_tools"), [("quickstart", False), ("lint", True), ("test", True)])
 def test_each_target_installs_what_it_needs(machine: Path, target: str, has_tools: bool) -> None:
     calls = make(machine, target).calls

@@ -134,13 +134,64 @@ def test_a_draft_with_fewer_positions_is_a_warning(
     assert caplog.text == ""
 
 
-def test_a_head_of_another_width_is_refused(tmp_path: Path, target: Path) -> None:
-    build_tiny_model(tmp_path / "head", hidden_size=64)
-    section = SpeculationConfig(method="eagle", model=str(tmp_path / "head"))
+@pytest.mark.parametrize("method", ["eagle", "dflash", "dspark"])
+def test_a_head_of_another_width_is_refused(tmp_path: Path, target: Path, method: str) -> None:
+    (tmp_path / "config.json").write_text('{"hidden_size": 64}')
+    (tmp_path / "model.safetensors").symlink_to(target / "model.safetensors")
+    section = SpeculationConfig(method=method, model=str(tmp_path))
     with pytest.raises(ModelError, match=r"expects hidden states of size 64, but .* has size 32"):
-        settings_of(section, target)
-    edit(tmp_path / "head" / "config.json", target_hidden_size=32)
-    assert settings_of(section, target)["method"] == "eagle"
+        settings_of(section, target, use_gpu=True)
+    edit(tmp_path / "config.json", target_hidden_size=32)
+    assert settings_of(section, target, use_gpu=True)["method"] == method
+
+
+@pytest.mark.parametrize(
+    ("method", "head", "num_tokens"),
+    [
+        ("dflash", {"block_size": 16}, 15),
+        ("dflash", {"dflash_config": {"block_size": 4}}, 3),
+        ("dflash", {}, 7),
+        ("dspark", {"block_size": 6}, 6),
+        ("dspark", {"dspark_block_size": 5}, 5),
+        ("dspark", {"block_size": 6, "speculators_config": {}}, 5),
+        ("dspark", {"block_size": 6, "speculators_config": {}, "sample_from_anchor": True}, 6),
+    ],
+)
+def test_a_block_head_proposes_what_it_was_trained_for(
+    tmp_path: Path, target: Path, method: str, head: dict[str, Any], num_tokens: int
+) -> None:
+    (tmp_path / "config.json").write_text(json.dumps({"hidden_size": 32, **head}))
+    (tmp_path / "model.safetensors").symlink_to(target / "model.safetensors")
+    section = SpeculationConfig(method=method, model=str(tmp_path))
+    assert settings_of(section, target, use_gpu=True)["num_speculative_tokens"] == num_tokens
+    shorter = section.replace({"num_speculative_tokens": 2})
+    assert settings_of(shorter, target, use_gpu=True)["num_speculative_tokens"] == 2
+
+
+def test_dspark_needs_a_gpu(target: Path) -> None:
+    with pytest.raises(ConfigError, match=r"^speculation\.method"):
+        settings_of(SpeculationConfig(method="dspark", model=str(target)), target)
+
+
+@pytest.mark.parametrize("use_gpu", [False, True])
+def test_suffix_decoding_on_vllm_0_32_needs_its_package_and_never_pauses(
+    target: Path, monkeypatch: pytest.MonkeyPatch, use_gpu: bool
+) -> None:
+    section = SpeculationConfig(method="suffix")
+    monkeypatch.setattr("raylm.engines.speculative.find_spec", lambda _: None)
+    with pytest.raises(ConfigError, match=r"^speculation\.method.* make suffix-decoding"):
+        settings_of(section, target, use_gpu=use_gpu)
+    monkeypatch.setattr("raylm.engines.speculative.find_spec", lambda _: object())
+    assert settings_of(section, target, use_gpu=use_gpu) == {"method": "suffix", "num_speculative_tokens": 8}
+    with pytest.raises(ConfigError, match=r"^speculation\.off_above"):
+        settings_of(SpeculationConfig(method="suffix", off_above=4), target, use_gpu=use_gpu)
+
+
+def test_vllm_0_36_has_its_own_suffix_decoding(target: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("raylm.engines.versions.version", lambda _: "0.36.0")
+    monkeypatch.setattr("raylm.engines.speculative.find_spec", lambda _: None)
+    settings = settings_of(SpeculationConfig(method="suffix", off_above=4), target, use_gpu=True)
+    assert settings["num_speculative_tokens_per_batch_size"] == [[1, 4, 8], [5, 5, 0]]
 
 
 def test_multi_token_prediction_needs_layers_for_it(tmp_path: Path, target: Path) -> None:

@@ -3,6 +3,7 @@
 Run by `make test-gpu`. These tests have never run on a GPU.
 """
 
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -11,7 +12,7 @@ import torch
 from transformers import AutoConfig, AutoModelForCausalLM
 
 from tests.serving.servers import MODEL, running_server
-from tests.serving.speculation_support import eagle3_head, prompts
+from tests.serving.speculation_support import dflash_head, eagle3_head, prompts
 from tests.support.published_models import Published
 from tests.support.tiny_model import build_tiny_model, build_tokenizer
 
@@ -48,13 +49,18 @@ def test_ngrams(llama: Path, tmp_path: Path) -> None:
     check_server(llama, tmp_path, "speculation={method: ngram, prompt_lookup_min: 1, off_above: 8}")
 
 
+def test_suffixes(llama: Path, tmp_path: Path) -> None:
+    check_server(llama, tmp_path, "speculation=suffix")
+
+
 def test_a_model_accepts_its_own_drafts(llama: Path, tmp_path: Path) -> None:
     assert check_server(llama, tmp_path, "speculation.method=draft_model", f"speculation.model={llama}") > 0.7
 
 
-def test_an_eagle_3_head(llama: Path, tmp_path: Path) -> None:
-    head = eagle3_head(llama, tmp_path / "head")
-    check_server(llama, tmp_path, "speculation.method=eagle3", f"speculation.model={head}")
+@pytest.mark.parametrize(("method", "write"), [("eagle3", eagle3_head), ("dflash", dflash_head)])
+def test_a_head(llama: Path, tmp_path: Path, method: str, write: Callable[[Path, Path], str]) -> None:
+    head = write(llama, tmp_path / "head")
+    check_server(llama, tmp_path, f"speculation.method={method}", f"speculation.model={head}")
 
 
 def test_qwen_3_5_with_its_mtp_layer(published: Published, tmp_path: Path) -> None:

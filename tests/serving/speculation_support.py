@@ -49,3 +49,21 @@ def eagle3_head(target: Path, folder: Path) -> str:
         weights[f"{norm}.weight"] = torch.ones(hidden)
     own = {"architectures": ["LlamaForCausalLMEagle3"], "draft_vocab_size": config["vocab_size"]}
     return write_head(target, folder, weights, **own, tie_word_embeddings=False)
+
+
+def dflash_head(target: Path, folder: Path) -> str:
+    """A random Qwen 3 layer on the hidden states of two layers, which proposes blocks of four with the target's output
+    layer."""
+    from transformers import Qwen3Config, Qwen3Model
+
+    config = json.loads((target / "config.json").read_text())
+    sizes = {key: config[key] for key in ("hidden_size", "intermediate_size", "num_attention_heads", "head_dim")}
+    torch.manual_seed(5)
+    layer = Qwen3Config(**sizes, num_key_value_heads=config["num_key_value_heads"], num_hidden_layers=1, vocab_size=8)
+    weights = Qwen3Model(layer).state_dict()
+    del weights["embed_tokens.weight"]
+    hidden = config["hidden_size"]
+    weights["fc.weight"] = torch.randn(hidden, 2 * hidden) * 0.1
+    weights["hidden_norm.weight"] = torch.ones(hidden)
+    own = {"model_type": "qwen3", "architectures": ["DFlashDraftModel"], "block_size": 4}
+    return write_head(target, folder, weights, **own, dflash_config={"mask_token_id": 3, "target_layer_ids": [1, 4]})

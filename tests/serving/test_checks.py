@@ -2,6 +2,7 @@
 
 import json
 import logging
+import os
 import socket
 import subprocess
 import sys
@@ -231,6 +232,15 @@ def test_an_engine_on_a_cpu_compiles_nothing_unless_asked_to() -> None:
     found = [make_replica_environment(args, on_cpu=True) for args in (ServeArgs(model="m"), compiles)]
     assert [environment.get("TORCH_COMPILE_DISABLE") for environment in found] == ["1", None]
     assert "TORCH_COMPILE_DISABLE" not in make_replica_environment(compiles, on_cpu=False)
+
+
+@pytest.mark.integration
+@pytest.mark.needs_vllm
+def test_ngram_speculation_leaves_a_cpu_engines_thread_count_alone() -> None:
+    """vLLM's n-gram proposer starts Numba's threads."""
+    code = "import numba, torch; torch.get_num_threads(); numba.get_num_threads(); print(torch.get_num_threads())"
+    environment = os.environ | make_replica_environment(ServeArgs(model="m"), on_cpu=True)
+    assert subprocess.check_output([sys.executable, "-c", code], env=environment, text=True).strip() == "1"
 
 
 @pytest.mark.parametrize(

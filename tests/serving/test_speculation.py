@@ -15,7 +15,7 @@ import torch
 from raylm.config.speculative import SpeculationConfig
 from raylm.engines.speculative import make_speculation_options
 from raylm.engines.vllm_engine import CPU_LORA_WORKER_EXTENSION
-from tests.serving.speculation_support import eagle3_head, prompts, write_head
+from tests.serving.speculation_support import dflash_head, eagle3_head, prompts, write_head
 from tests.support.published_models import Published
 from tests.support.small_updates import LORA, train_and_export
 from tests.support.tiny_model import build_tiny_model
@@ -30,6 +30,7 @@ SCHEMA = {
     "additionalProperties": False,
 }
 NGRAM = {"method": "ngram", "num_speculative_tokens": 4, "prompt_lookup_min": 1, "off_above": 12}
+SUFFIX = {"method": "suffix"}
 RUNNING = 16
 """Requests that an engine of these tests runs at once: more than NGRAM speculates for."""
 
@@ -121,11 +122,12 @@ def vocabulary(target: Path) -> int:
 
 @pytest.fixture(scope="module")
 def answers(
-    vllm: VllmPrograms, target: Path, vocabulary: int, tmp_path_factory: pytest.TempPathFactory
+    vllm: VllmPrograms, target: Path, two_versions: Path, vocabulary: int, tmp_path_factory: pytest.TempPathFactory
 ) -> dict[str, Any]:
-    """The same requests to an engine without speculation, one with n-grams and one with a draft model.
+    """The same requests to an engine without speculation, and one for each of SPECULATED.
 
-    `split` are further answers of the first engine, which splits prompts across steps and may have adapters.
+    `split` are further answers of the first engine, which splits prompts across steps and may have adapters. The
+    adapted rounds ask for the same completions twice, and then with a JSON schema.
     """
     folder = tmp_path_factory.mktemp("speculation")
     draft = near(target, folder / "draft", noise=0.05)
@@ -140,11 +142,20 @@ def answers(
     drafted = {"method": "draft_model", "model": str(draft), "off_above": 12}
     for name, speculation in {"ngram": NGRAM, "draft": drafted}.items():
         jobs.append({"name": name, "engine": engine(target, speculation), "rounds": rounds + refused})
+    adapted = [{**request, "adapter": str(two_versions / "v1")} for request in (rounds[0], rounds[0], rounds[4])]
+    jobs[0]["rounds"] += adapted
+    remembering = engine(target, SUFFIX) | STEP | {"max_num_batched_tokens": 256}  # with room for the drafts
+    jobs.append({"name": "suffix", "engine": remembering, "rounds": rounds + adapted + refused})
     found = run_engines(vllm, jobs, folder)
-    return found | {"none": found["none"][: len(rounds)], "split": found["none"][len(rounds) :]}
+    return found | {
+        "none": found["none"][: len(rounds)],
+        "split": found["none"][len(rounds) : -len(adapted)],
+        "none, adapted": found["none"][-len(adapted) :],
+        "suffix, adapted": found["suffix"][len(rounds) : -len(refused)],
+    }
 
 
-SPECULATED = ("ngram", "draft")
+SPECULATED = ("ngram", "draft", "suffix")
 
 
 @pytest.mark.parametrize("name", SPECULATED)
@@ -176,7 +187,16 @@ def test_log_probabilities_are_those_of_transformers(answers: dict[str, Any], ta
                     assert logprob == pytest.approx(expected[int(token)].item(), abs=1e-3)
 
 
-@pytest.mark.parametrize("name", SPECULATED)
+def test_suffix_decoding_remembers_an_adapters_earlier_completions(answers: dict[str, Any]) -> None:
+    assert_same(answers["suffix, adapted"], answers["none, adapted"])
+    first, again, with_schema = answers["suffix, adapted"]
+    assert first["ids"] != answers["none"][0]["ids"]
+    num_tokens = sum(map(len, again["ids"]))
+    assert first["counters"]["accepted_tokens"] < num_tokens / 2 < again["counters"]["accepted_tokens"]
+    assert with_schema["counters"]["draft_tokens"] > 0
+
+
+@pytest.mark.parametrize("name", ["ngram", "draft"])
 def test_nothing_is_drafted_above_the_limit(answers: dict[str, Any], name: str) -> None:
     """Speculation is used for 12 requests at a time. Of 48 requests with 16 at a time, it is used only for the last
     ones."""
@@ -227,9 +247,7 @@ def eagle_head(target: Path, folder: Path) -> str:
 
 
 @pytest.mark.slow
-def test_eagle_heads_and_a_padded_draft_keep_the_completions(
-    vllm: VllmPrograms, vocabulary: int, tmp_path: Path
-) -> None:
+def test_heads_and_a_padded_draft_keep_the_completions(vllm: VllmPrograms, vocabulary: int, tmp_path: Path) -> None:
     rounds = [{"prompts": prompts(48, vocabulary, seed=2), "sampling": {**GREEDY, "max_tokens": 32}}]
     rounds += [{"prompts": prompts(8, vocabulary, seed=3), "sampling": sampling} for sampling in FEATURES.values()]
     # For EAGLE-3, vLLM takes layers 2, n // 2 and n - 3, which are three from n = 7 on.
@@ -239,6 +257,7 @@ def test_eagle_heads_and_a_padded_draft_keep_the_completions(
         "padded": {"method": "draft_model", "model": str(padded), "off_above": None},
         "eagle": {"method": "eagle", "model": eagle_head(deep, tmp_path / "eagle"), "off_above": 12},
         "eagle3": {"method": "eagle3", "model": eagle3_head(deep, tmp_path / "eagle3"), "off_above": None},
+        "dflash": {"method": "dflash", "model": dflash_head(deep, tmp_path / "dflash")},
     }
     jobs = [
         {"name": name, "engine": engine(deep, speculation, max_num_seqs=48), "rounds": rounds}
@@ -361,6 +380,7 @@ def test_sampled_completions_have_the_models_distribution(vllm: VllmPrograms, tm
     kinds: dict[str, Any] = {
         "ngram": {"method": "ngram", "num_speculative_tokens": 3, "prompt_lookup_min": 1, "off_above": None},
         "draft": {"method": "draft_model", "model": str(draft), "num_speculative_tokens": 3, "off_above": None},
+        "suffix": SUFFIX,
     }
     options = {"max_num_seqs": 512, "skip_tokenizer_init": True, "seed": 7}
     jobs = [{"name": name, "engine": engine(target, kind, **options), "rounds": rounds} for name, kind in kinds.items()]
