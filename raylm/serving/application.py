@@ -17,6 +17,10 @@ if TYPE_CHECKING:
     from ray.serve import Application, Deployment
 
 GATEWAY_DEPLOYMENT = "gateway"
+_MIN_GATEWAYS = 2
+_REQUESTS_PER_GATEWAY = 100
+"""At 25 chunks/s per stream, this is half of what one gateway can forward."""
+_HEAD_RESOURCE = "node:__internal_head__"
 
 DeploymentOptions = Mapping[str, Mapping[str, Any]]
 """Name of a deployment -> arguments of Serve's `Deployment.options`."""
@@ -84,7 +88,12 @@ def build_application(
     gateway = serve.deployment(
         serve.ingress()(Gateway),
         name=GATEWAY_DEPLOYMENT,
-        ray_actor_options={"num_cpus": 0, "runtime_env": make_runtime_env(GRPC_ENVIRONMENT, keep_key=True)},
+        ray_actor_options={
+            "num_cpus": 0,
+            "resources": _choose_gateway_resources(plan),
+            "runtime_env": make_runtime_env(GRPC_ENVIRONMENT, keep_key=True),
+        },
+        **_make_gateway_scaling(plan),
         graceful_shutdown_timeout_s=max(model.args.graceful_shutdown_timeout_s for model in running),
         logging_config=_make_logging_config(),
         **_COMMON_OPTIONS,
@@ -102,6 +111,30 @@ def make_surge_options() -> dict[str, int]:
 
     is_supported = "max_surge_percent" in inspect.signature(serve.deployment).parameters
     return {"max_surge_percent": 25} if is_supported else {}
+
+
+def is_autoscaled(plan: ServePlan) -> bool:
+    """Returns whether the number of engines or gateways changes with the load."""
+    has_scaling_gateway = plan.has_gateway and "autoscaling_config" in _make_gateway_scaling(plan)
+    return has_scaling_gateway or any(model.args.is_autoscaled for model in plan.models)
+
+
+def _make_gateway_scaling(plan: ServePlan) -> dict[str, Any]:
+    """Returns the options for one gateway if it counts requests. Otherwise there are two, or up to one per engine."""
+    if plan.admission.has_shared_limits:
+        return {"num_replicas": 1}
+    num_engines = sum(model.args.max_replicas for model in plan.models)
+    if num_engines <= _MIN_GATEWAYS:
+        return {"num_replicas": _MIN_GATEWAYS}
+    scaling = {"min_replicas": _MIN_GATEWAYS, "max_replicas": num_engines}
+    return {"autoscaling_config": {**scaling, "target_ongoing_requests": _REQUESTS_PER_GATEWAY}}
+
+
+def _choose_gateway_resources(plan: ServePlan) -> dict[str, float]:
+    """Keeps a single gateway on the head, which is the one node that isn't preempted or scaled away. So too if a model
+    scales to zero, since a gateway would keep its GPU node running. Otherwise, Serve spreads them over the nodes."""
+    scales_to_zero = any(model.args.min_replicas == 0 for model in plan.models)
+    return {_HEAD_RESOURCE: 0.001} if plan.admission.has_shared_limits or scales_to_zero else {}
 
 
 def _make_logging_config() -> dict[str, Any]:

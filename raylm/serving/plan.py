@@ -68,8 +68,6 @@ _UNINHERITED_KEYS = {"model", "name", "aliases"}
 _ADAPTER_KEYS = {"adapter", "adapters"}
 _DEPLOYMENT_KEYS = {"num_replicas", "target_ongoing_requests", "downscale_delay_s", "graceful_shutdown_timeout_s"}
 """Settings that Serve changes without restarting replicas, unless `uses_all_cores` changes with them."""
-_SHARED_LIMITS = ("max_concurrent", "requests_per_minute", "tokens_per_minute")
-"""Limits that apply across requests, so a single process has to see every request to enforce them."""
 
 
 class PlannedModel(BaseConfig):
@@ -370,8 +368,7 @@ def _needs_gateway(config: ServeArgs, models: Sequence[ModelArgs], admission: Ad
     """Returns whether the server needs a gateway to route or count requests. Warns if limits are the only reason."""
     if config.gateway == "always" or len(models) > 1:
         return True
-    has_limits = any(getattr(owner, key, None) for owner in (config.limits, *admission.keys) for key in _SHARED_LIMITS)
-    shares_limits = has_limits and any(model.max_replicas > 1 for model in models)
+    shares_limits = admission.has_shared_limits and any(model.max_replicas > 1 for model in models)
     if shares_limits:
         logger.warning(
             "limits across several replicas need a gateway, which caps their total throughput and turns off chat "

@@ -10,7 +10,8 @@ import logging
 import os
 import shutil
 import tempfile
-from collections.abc import Iterator
+import zlib
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -43,18 +44,29 @@ http-request set-header x-request-timeout-seconds 2 if { path_end /health }
 http-response set-status 503 if { status 408 } { var(txn.is_health) -m found }
 """
 # Every turn of a chat starts with the same messages, so hashing them up to the first user message picks the same
-# replica each time. Other requests get a random key. A replica is skipped at 1.5 times the mean load, and the weight
-# evens out the hash ring. The body is cut at a fixed length, because the room in HAProxy's buffer varies with the
-# headers. A client whose body takes over 30 s gets a 408, which matches admission control's timeout.
-_AFFINITY_RULES = r"""acl is_chat path_end /v1/chat/completions /v1/messages /v1/responses
-http-request wait-for-body time 30s at-least 48000 if is_chat { nbsrv gt 1 }
-http-request set-var(txn.body) req.body,bytes(0,48000) if is_chat { nbsrv gt 1 }
-http-request set-var(txn.chat) rand
+# replica each time. Requests for an adapter hash its name instead, and all others get a random key. A replica is
+# skipped at 1.5 times the mean load, and the weight evens out the hash ring. The body is cut at a fixed length, because
+# the room in HAProxy's buffer varies with the headers. A client whose body takes over 30 s gets a 408, which matches
+# admission control's timeout.
+#
+# The rules are fixed when Serve starts, but applications and their names come later. So replicas list their base models
+# in a response header, which becomes a pattern that matches all other names. /dev/null is the list of those patterns,
+# which starts empty.
+AFFINITY_RULES = r"""acl is_chat path_end /v1/chat/completions /v1/messages /v1/responses
+http-request wait-for-body time 30s at-least 48000 if METH_POST { nbsrv gt 1 }
+http-request set-var(txn.body) req.body,bytes(0,48000) if METH_POST { nbsrv gt 1 }
+http-request set-var(txn.model) var(txn.body),json_query('$.model')
+http-request set-var-fmt(txn.target) %[be_name]/%[var(txn.model),crc32]
+http-request set-var(txn.key) rand
 acl has_user var(txn.body) -m reg '"role"\s*:\s*"user"'
 http-request set-var(txn.body) "var(txn.body),regsub('(?s)^.*?\"(messages|input)\"\\s*:\\s*\\[','')" if has_user
 http-request set-var(txn.body) "var(txn.body),regsub('(?s)(\"role\"\\s*:\\s*\"user\"[^}]{0,8000}).*','\\1')" if has_user
-http-request set-var(txn.chat) var(txn.body),xxh32 if has_user
-balance hash var(txn.chat)
+http-request set-var(txn.key) var(txn.body),xxh32 if is_chat has_user
+http-request set-var(txn.key) var(txn.model),word(-1,:),xxh32 if { var(txn.target) -m reg -f /dev/null }
+acl lists_base_models res.hdr(x-raylm-base-models) -m found
+http-response add-acl(/dev/null) '^\Q%[be_name]\E/(?!(%[res.hdr(x-raylm-base-models)])$)\d' if lists_base_models
+http-response del-header x-raylm-base-models
+balance hash var(txn.key)
 hash-type consistent
 hash-balance-factor 150
 default-server weight 100
@@ -230,7 +242,7 @@ def make_controller_environment(
         # once raylm requires Ray 2.61.
         "RAY_SERVE_HAPROXY_MAXCONN": os.environ.get("RAY_SERVE_HAPROXY_MAXCONN", "4096"),
         "RAY_SERVE_HAPROXY_METRICS_ENABLED": "0",
-        **make_haproxy_additions(_HEALTH_RULES + (_AFFINITY_RULES if chat_affinity else "")),
+        **make_haproxy_additions(_HEALTH_RULES + (AFFINITY_RULES if chat_affinity else "")),
         "RAY_SERVE_HAPROXY_CONFIG_FILE_LOC": f"{private_folder}/haproxy.cfg",
         "RAY_SERVE_HAPROXY_SOCKET_PATH": f"{private_folder}/admin.sock",
         "RAY_SERVE_HAPROXY_EXPORTER_SOCKET_PATH": f"{private_folder}/stats.sock",
@@ -244,6 +256,14 @@ def make_controller_environment(
         # finished in both cases.
         "RAY_SERVE_DIRECT_INGRESS_MIN_DRAINING_PERIOD_S": "5" if drains else "0",
     }
+
+
+def make_base_models_header(names: Iterable[str]) -> tuple[bytes, bytes]:
+    """Returns the response header that makes HAProxy route the application's requests for any other model by its name.
+
+    It has checksums, since names can contain characters that mean something in a header or a pattern.
+    """
+    return b"x-raylm-base-models", b"|".join(b"%d" % zlib.crc32(name.encode()) for name in names)
 
 
 def find_free_ports(count: int, *, reserved: int | None = None) -> list[int]:

@@ -12,6 +12,7 @@ import re
 from argparse import Namespace
 from collections.abc import AsyncIterator, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from functools import partial
 from typing import Any
 
 from fastapi import FastAPI
@@ -49,7 +50,7 @@ from raylm.models.versions import explain_unknown_type
 from raylm.serving.engine_args import build_vllm_argv, get_served_name
 from raylm.serving.ingress import add_admission
 from raylm.serving.lora.generation import add_adapter_end_tokens
-from raylm.serving.lora.routes import serve_adapters
+from raylm.serving.lora.routes import AdapterResolver, serve_adapters
 from raylm.serving.middleware.admission import AdmissionSettings
 from raylm.serving.middleware.api_keys import KEY_VARIABLE, make_single_key
 from raylm.serving.middleware.asgi import App
@@ -142,15 +143,15 @@ class Replica:
         models = get_serving_models(app)
         if is_hub_id(self._args.model):  # its snapshot exists only on this node
             set_model_root(models, self._args.model)
-        load_adapter = await serve_adapters(models, self._engine, self._args, self._exit_stack, self._adapters)
-        if load_adapter:
+        resolver = await serve_adapters(models, self._engine, self._args, self._exit_stack, self._adapters)
+        if resolver:
             add_adapter_end_tokens(self._engine)
         add_request_validation(
             app,
             supports_auto_tool_choice=self._supports_auto_tool_choice,
             tokenizer_arguments=list_tokenizer_arguments(app),
             max_model_len=self._engine.model_config.max_model_len,
-            load_adapter=load_adapter,
+            load_adapter=resolver.resolve if resolver else None,
         )
         add_overridden_end_tokens(self._engine)
         constrain_text_completions(self._engine)
@@ -160,7 +161,8 @@ class Replica:
         track_engine_requests(self._engine, share_prefix_cache=self._args.share_prefix_cache)
         set_http_server(app, ReplicaProcess())
         # `add_middleware` does not work here, because vLLM's build_app has already built the middleware stack.
-        app.middleware_stack = await self._wrap_in_middleware(app.middleware_stack or app.build_middleware_stack())
+        vllm_stack = app.middleware_stack or app.build_middleware_stack()
+        app.middleware_stack = await self._wrap_in_middleware(vllm_stack, resolver)
         vllm_lifespan = app.router.lifespan_context
 
         @asynccontextmanager
@@ -171,12 +173,17 @@ class Replica:
         app.router.lifespan_context = lifespan
         return app
 
-    async def _wrap_in_middleware(self, app: App) -> App:
+    async def _wrap_in_middleware(self, app: App, resolver: AdapterResolver | None) -> App:
         """Wraps vLLM's app, innermost middleware first. middleware/__init__.py describes the order."""
-        name = get_served_name(self._args)
-        if self._admission is None:  # report usage with every chunk, since the gateway gets nothing after a disconnect
-            return UsageMiddleware(app, self._engine, name)
-        app = UsageMiddleware(app, self._engine, name, report_interval_s=1.0)
+        # A gateway gets nothing after a disconnect, so it needs the usage with every chunk.
+        report_interval_s = 0.0 if self._admission is None else 1.0
+        app = UsageMiddleware(app, self._engine, get_served_name(self._args), report_interval_s=report_interval_s)
+        if resolver:
+            app = partial(resolver.hold_adapter, app)
+        if self._admission is None:
+            return app
+        if resolver:
+            app = partial(resolver.ask_for_affinity, app)
         return await add_admission(app, self._admission)
 
     async def _generate_one_token(self, model: str) -> None:

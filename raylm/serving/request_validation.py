@@ -9,7 +9,7 @@ from raylm.engines.openai_app import add_json_body_hook
 from raylm.engines.request_parsing import add_parsed_body_hook, restrict_image_formats
 from raylm.engines.stream_merging import allow_merging
 from raylm.engines.vllm_errors import make_validation_error
-from raylm.serving.middleware.asgi import get_route
+from raylm.serving.middleware.asgi import Scope, get_route
 from raylm.serving.request_cost import (
     PART_LISTS,
     check_image_sizes,
@@ -38,7 +38,7 @@ def add_request_validation(
     supports_auto_tool_choice: bool,
     tokenizer_arguments: Collection[str],
     max_model_len: int = 0,
-    load_adapter: Callable[[dict[str, Any]], Awaitable[None]] | None = None,
+    load_adapter: Callable[[Scope, dict[str, Any]], Awaitable[None]] | None = None,
 ) -> None:
     """Adds the checks to vLLM's routes. They run before tokenization and raise vLLM's own errors.
 
@@ -46,7 +46,7 @@ def add_request_validation(
         supports_auto_tool_choice: False if only forced tool calls work.
         tokenizer_arguments: Keys that `chat_template_kwargs` may not have.
         max_model_len: The context length. Longer contexts allow more text per request.
-        load_adapter: Called with the body of each request.
+        load_adapter: Called with the scope and body of each request.
     """
 
     async def validate(raw_request: "Request", body: dict[str, Any]) -> None:
@@ -63,7 +63,7 @@ def add_request_validation(
         body.pop("request_id", None)
         allow_merging(app, route, body)
         if load_adapter is not None:
-            await load_adapter(body)
+            await load_adapter(raw_request.scope, body)
 
     restrict_image_formats()
     add_json_body_hook(app, validate)

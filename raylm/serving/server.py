@@ -18,7 +18,7 @@ from raylm.errors import ServingError, join_names
 from raylm.models.files.export_record import find_record
 from raylm.models.files.folder import has_score_head, read_config_json, resolve_model_folder
 from raylm.runs.progress import show_phases
-from raylm.serving.application import build_application
+from raylm.serving.application import build_application, is_autoscaled
 from raylm.serving.checks import check_port
 from raylm.serving.engine_args import is_pooling
 from raylm.serving.locks import claim_application, hold_application_lock, hold_serve_lock, read_owner
@@ -133,8 +133,7 @@ def run_server(config: ServeConfig) -> Iterator[Endpoint]:
         with startup, hold_application_lock(config.app_name):
             plan = early_plan or plan_server(config, check=_check_application_is_new, waits=True)
             with hold_serve_lock():
-                is_autoscaled = any(model.is_autoscaled for model in (config, *config.models))
-                proxy = cleanup.enter_context(run_proxy(config, is_autoscaled=is_autoscaled))
+                proxy = cleanup.enter_context(run_proxy(config, is_autoscaled=is_autoscaled(plan)))
                 children.temporary_folder = proxy.private_folder
                 begin_phase(describe_loading(plan))
                 owner = claim_application(config.app_name)

@@ -8,7 +8,7 @@ import pytest
 
 from raylm.cluster.placement import Node
 from raylm.serving import build_app
-from raylm.serving.application import build_application, make_surge_options
+from raylm.serving.application import build_application, is_autoscaled, make_surge_options
 from tests.serving.in_process import list_deployments, make_plan
 
 
@@ -49,6 +49,30 @@ def test_the_gateway_drains_as_long_as_its_slowest_model() -> None:
     deployments = build(models=models, graceful_shutdown_timeout_s=7)
     timeouts = {name: each._deployment_config.graceful_shutdown_timeout_s for name, each in deployments.items()}
     assert timeouts == {"gateway": 90, "engine-a": 7, "engine-b": 90}
+
+
+@pytest.mark.parametrize(
+    ("settings", "num_gateways", "is_on_head"),
+    [
+        ({}, (2, 2), False),
+        ({"limits.request_timeout_s": 60}, (2, 2), False),
+        ({"num_replicas": 3}, (2, 6), False),
+        ({"num_replicas": [0, 1]}, (2, 2), True),
+        ({"num_replicas": 3, "limits.max_concurrent": 8}, (1, 1), True),
+        ({"limits.tokens_per_minute": 8}, (1, 1), True),
+    ],
+)
+def test_a_gateway_has_replicas_unless_it_counts_requests(
+    settings: dict[str, Any], num_gateways: tuple[int, int], is_on_head: bool
+) -> None:
+    from ray._common.constants import HEAD_NODE_RESOURCE_NAME
+
+    plan = make_plan({"models": [{"model": "a"}, {"model": "b"}], **settings})
+    gateway = list_deployments(build_application(plan))["gateway"]
+    scaling = gateway._deployment_config.autoscaling_config
+    assert num_gateways == ((scaling.min_replicas, scaling.max_replicas) if scaling else (gateway.num_replicas,) * 2)
+    assert (HEAD_NODE_RESOURCE_NAME in gateway.ray_actor_options["resources"]) == is_on_head
+    assert is_autoscaled(plan) == (bool(scaling) or plan.config.is_autoscaled)
 
 
 def test_serve_holds_no_request_back_and_starts_new_replicas_first() -> None:

@@ -27,13 +27,14 @@ from raylm.serving.application import _COMMON_OPTIONS, GRPC_ENVIRONMENT, _make_l
 from raylm.serving.gateway.forward import EngineReplica
 from raylm.serving.gateway.ingress import EngineRoute, Gateway
 from raylm.serving.middleware.admission import AdmissionMiddleware, AdmissionSettings
-from raylm.serving.proxy import run_proxy
+from raylm.serving.proxy import make_base_models_header, run_proxy
 from tests.serving.admission_support import access_lines
 from tests.serving.servers import PLAIN
 from tests.support.ports import free_port
 from tests.support.waiting import wait_until
 
 COUNT = 12
+BASE_NAMES = ("org/base:8b", "modèle")
 CHAT = {"messages": [{"role": "user", "content": "hello"}]}
 VARIABLES = {"http_proxy": "http://127.0.0.1:1", "no_proxy": "", **GRPC_ENVIRONMENT}  # gRPC must ignore the proxy
 OPTIONS: dict[str, Any] = {
@@ -121,7 +122,10 @@ def classes(begun: Path) -> tuple[type, type, type]:
             return
         body = (await receive())["body"]
         if scope["query_string"]:
-            await send({"type": "http.response.start", "status": 200, "headers": [(b"pid", b"%d" % os.getpid())]})
+            headers = [(b"pid", b"%d" % os.getpid())]
+            if scope["path"].startswith("/adapters"):
+                headers.append(make_base_models_header(BASE_NAMES))
+            await send({"type": "http.response.start", "status": 200, "headers": headers})
             disconnect = asyncio.ensure_future(receive())
             try:
                 while scope["query_string"] == b"stream" and not disconnect.done():
@@ -181,7 +185,8 @@ def begun(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def port(ray_cluster: Any, begun: Path, request: pytest.FixtureRequest) -> Iterator[int]:
-    """Of a Serve with both shapes: the gateway at /, two replicas without one at /direct."""
+    """Of a Serve with both shapes: the gateway at /, two replicas without one at /direct, and two that ask for
+    routing by adapter at /adapters."""
     from ray import serve
 
     host = getattr(request, "param", "127.0.0.1")
@@ -189,11 +194,12 @@ def port(ray_cluster: Any, begun: Path, request: pytest.FixtureRequest) -> Itera
     *_, direct = classes(begun)
     with run_proxy(config):
         replicas = serve.deployment(serve.ingress()(direct), num_replicas=2, **OPTIONS)
-        serve.run(replicas.bind(), name="direct", route_prefix="/direct")
+        for name in ("direct", "adapters"):
+            serve.run(replicas.bind(), name=name, route_prefix=f"/{name}")
         deploy_gateway(begun)
         yield config.port
-        serve.delete("direct")
-        serve.delete("raylm")
+        for name in ("direct", "adapters", "raylm"):
+            serve.delete(name)
 
 
 @pytest.mark.parametrize("path", ["/v1/completions", "/direct/v1/completions", "/direct/v1/chat/completions"])
@@ -241,9 +247,12 @@ def client(port: int) -> Iterator[httpx.Client]:
         yield client
 
 
-def find_replica(client: httpx.Client, body: dict[str, Any], route: str = "chat/completions") -> int:
+def find_replica(
+    client: httpx.Client, body: dict[str, Any], route: str = "chat/completions", app: str = "direct"
+) -> int:
     """Returns the process ID of the replica that answers."""
-    response = client.post(f"/direct/v1/{route}?echo", json=body).raise_for_status()
+    response = client.post(f"/{app}/v1/{route}?echo", json=body).raise_for_status()
+    assert not any(name.startswith("x-raylm") for name in response.headers)
     assert response.json() == body
     return int(response.headers["pid"])
 
@@ -275,6 +284,34 @@ def test_a_chat_returns_to_its_replica(client: httpx.Client, route: str, system_
 
 def test_other_requests_are_spread_over_the_replicas(client: httpx.Client) -> None:
     assert len({find_replica(client, {"prompt": "same"}, "completions") for _ in range(30)}) == 2
+
+
+def list_replicas_of_chats(client: httpx.Client, model: str, app: str, text: str = "") -> list[int]:
+    """Returns the replicas of 20 different chats. As with OpenAI's client, the model comes after the messages."""
+    chats = [[{"role": "user", "content": f"chat {number}{text}"}] for number in range(20)]
+    return [find_replica(client, {"messages": chat, "model": model}, app=app) for chat in chats]
+
+
+def test_an_adapter_has_one_replica_under_both_names_and_on_every_route(client: httpx.Client) -> None:
+    client.get("/adapters/health?echo")  # any response tells HAProxy
+    used = set()
+    for name in map(str, range(12)):
+        replicas = set(list_replicas_of_chats(client, name, "adapters", ' with a "model": "other"'))
+        replicas.add(find_replica(client, {"prompt": name, "model": f"org/base:8b:{name}"}, "completions", "adapters"))
+        replicas.add(find_replica(client, {"model": name, "input": "x" * 70_000}, "responses", "adapters"))
+        assert len(replicas) == 1
+        used |= replicas
+    assert len(used) == 2
+
+
+@pytest.mark.parametrize(("app", "model"), [*(("adapters", name) for name in BASE_NAMES), ("direct", "other")])
+def test_base_models_and_other_applications_keep_their_chat_affinity(
+    client: httpx.Client, app: str, model: str
+) -> None:
+    client.get("/adapters/health?echo")
+    replicas = list_replicas_of_chats(client, model, app)
+    assert len(set(replicas)) == 2
+    assert list_replicas_of_chats(client, model, app) == replicas
 
 
 def test_a_chat_may_upload_slowly(client: httpx.Client) -> None:
@@ -319,9 +356,10 @@ def test_an_engine_refuses_grpc_calls_without_the_ray_token(client: httpx.Client
     assert codes - {grpc.StatusCode.UNIMPLEMENTED} == {grpc.StatusCode.UNAUTHENTICATED}  # the other port is Ray Core's
 
 
-def test_a_busy_replica_is_passed_over(client: httpx.Client) -> None:
+@pytest.mark.parametrize(("app", "body"), [("direct", CHAT), ("adapters", {"model": "popular"})])
+def test_a_busy_replica_is_passed_over(client: httpx.Client, app: str, body: dict[str, Any]) -> None:
     with ExitStack() as stack:
-        streams = [client.stream("POST", "/direct/v1/chat/completions?stream", json=CHAT) for _ in range(12)]
+        streams = [client.stream("POST", f"/{app}/v1/chat/completions?stream", json=body) for _ in range(12)]
         replicas = [stack.enter_context(stream).headers["pid"] for stream in streams]
     assert 6 < max(map(replicas.count, replicas)) <= 9
 

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 import httpx
+import psutil
 import pytest
 from safetensors.torch import save_file
 
@@ -25,7 +26,7 @@ from raylm.serving.proxy import find_proxy
 from raylm.serving.status import list_applications
 from tests.serving.servers import PLAIN, exported_metrics
 from tests.support.ports import free_port
-from tests.support.processes import engine_processes
+from tests.support.processes import command_line, engine_processes
 from tests.support.tiny_model import build_tiny_model
 from tests.support.waiting import wait_until
 
@@ -191,6 +192,14 @@ def test_a_gateway_gets_a_new_key_without_restarting_an_engine(tools: App, model
     tools.deploy(models["one"], gateway="always")
     assert [tools.complete(key=key).status_code for key in (old_key, "new-key")] == [401, 200]
     assert engine_processes() == engines
+
+
+def test_a_server_responds_while_one_of_its_gateways_is_dead(tools: App) -> None:
+    processes = psutil.Process().children(recursive=True)
+    gateway, _ = (process for process in processes if "ServeReplica:tools:gateway" in command_line(process))
+    gateway.kill()
+    gateway.wait()
+    assert [tools.complete().status_code for _ in range(10)] == [200] * 10
 
 
 # The last two tests scale `tools` to zero, and then delete that application.

@@ -75,7 +75,8 @@ class Gateway:
     Args:
         routes: Each model's deployment and names.
         engines: The deployments' handles, by deployment name.
-        admission: API keys and limits. The limits apply to all engines together, because there is only one gateway.
+        admission: API keys and limits. The limits apply to all engines together, because a server that counts requests
+            has only one gateway.
     """
 
     async def __init__(  # type: ignore[misc]  # Serve awaits it

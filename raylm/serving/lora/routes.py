@@ -8,7 +8,7 @@ versions, and give no reason when they reject an adapter.
 import asyncio
 import logging
 import tempfile
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Mapping
 from contextlib import AsyncExitStack, suppress
 from functools import lru_cache, partial
 from pathlib import Path
@@ -27,6 +27,8 @@ from raylm.serving.lora.checks import DEFAULT_RANK, open_adapter_store
 from raylm.serving.lora.generation import AdapterSampling
 from raylm.serving.lora.pool import AdapterPool, UnknownAdapterError
 from raylm.serving.lora.store import AdapterStore
+from raylm.serving.middleware.asgi import App, Message, Receive, Scope, Send
+from raylm.serving.proxy import make_base_models_header
 from raylm.serving.templates import describe_image_mismatch, describe_template_mismatch
 from raylm.serving.thinking import add_adapter_variables
 
@@ -34,6 +36,11 @@ if TYPE_CHECKING:
     from raylm.engines.vllm_types import AsyncLLM, OpenAIServingModels
 
 logger = logging.getLogger("ray.serve")  # the replica's log
+
+COPIES_PER_SLOT = 4
+"""A replica keeps this many times `max_loras` adapters on disk, from which the engine reloads them."""
+_EXIT_STACK = "raylm.adapter"
+"""Scope key with the AsyncExitStack that holds a request's adapter until the response has ended."""
 
 
 def _check_planned_adapter(store: AdapterStore, name: str, base: BaseSample, planned: Mapping[str, str]) -> None:
@@ -64,8 +71,8 @@ async def serve_adapters(
     args: ModelArgs,
     exit_stack: AsyncExitStack,
     planned: Mapping[str, str],
-) -> Callable[[dict[str, JsonValue]], Awaitable[None]] | None:
-    """Returns a function that loads the adapter named by `model` in a request, or None if no adapters are configured.
+) -> "AdapterResolver | None":
+    """Returns what loads the adapter named by `model` in a request, or None if no adapters are configured.
 
     A single `adapter` is loaded immediately.
 
@@ -90,32 +97,58 @@ async def serve_adapters(
         base=base,
         linear=linear,
         max_rank=max_rank,
+        max_adapters=COPIES_PER_SLOT * args.max_loras,
         on_load=partial(_warn_about_mismatches, args),
     )
+    exit_stack.callback(pool.close)
+    with suppress(ServingError):
+        await pool.list_names()  # their number decides the routing
     if args.adapter is not None:
         [name] = store.list_names()
         try:
-            await pool.get(name)
+            async with pool.use(name):
+                pass
         except RaylmError as error:
             if not _is_replaced(name, await asyncio.to_thread(store.read_record, name), planned):
                 raise ServingError(args.model, f"the engine did not start: {error}") from None
             logger.warning("%s Only the base model is served until the adapter is replaced again.", error)
-    return AdapterResolver(models, pool, await asyncio.to_thread(AdapterSampling, args)).resolve
+    return AdapterResolver(models, pool, await asyncio.to_thread(AdapterSampling, args), args.max_loras)
 
 
 class AdapterResolver:
     """Makes the adapters of a pool available to vLLM's routes, as BASE:NAME and as NAME."""
 
-    def __init__(self, vllm_models: "OpenAIServingModels", pool: AdapterPool, sampling: AdapterSampling) -> None:
+    def __init__(
+        self, vllm_models: "OpenAIServingModels", pool: AdapterPool, sampling: AdapterSampling, max_loras: int
+    ) -> None:
         self._sampling = sampling
         self._pool = pool
+        self._max_loras = max_loras
         self._models = ServedModels(vllm_models, self._list_adapters)
         self._find_record = lru_cache(maxsize=1024)(find_record)  # each version has its own folder
 
-    async def resolve(self, body: dict[str, JsonValue]) -> None:
+    async def hold_adapter(self, app: App, scope: Scope, receive: Receive, send: Send) -> None:
+        """Calls the app, and keeps the adapter that `resolve` finds on disk until it returns."""
+        async with AsyncExitStack() as stack:
+            await app({**scope, _EXIT_STACK: stack}, receive, send)
+
+    async def ask_for_affinity(self, app: App, scope: Scope, receive: Receive, send: Send) -> None:
+        """Calls the app, and asks HAProxy to route by adapter if the engine can't hold all of them.
+
+        Otherwise, any replica will do, and chat affinity spreads the load more evenly.
+        """
+
+        async def send_with_header(message: Message) -> None:
+            if message["type"] == "http.response.start" and self._pool.num_listed > self._max_loras:
+                message["headers"] = [*message.get("headers", ()), make_base_models_header(self._models.base_names)]
+            await send(message)
+
+        await app(scope, receive, send_with_header)
+
+    async def resolve(self, scope: Scope, body: dict[str, JsonValue]) -> None:
         """Loads the adapter named by a request's `model`, adds it to vLLM's table, and applies its defaults.
 
-        vLLM itself refuses unknown names.
+        vLLM itself refuses unknown names. The request must have passed through `hold_adapter`.
         """
         from fastapi import HTTPException
 
@@ -123,7 +156,7 @@ class AdapterResolver:
         if not isinstance(model, str) or self._models.is_base_model(model):
             return
         try:
-            adapter = await self._pool.get(self._remove_base_name(model))
+            adapter = await scope[_EXIT_STACK].enter_async_context(self._pool.use(self._remove_base_name(model)))
             self._models.set_adapter(model, adapter)
             add_adapter_variables(body, self._find_record(adapter.lora_path).chat_template_kwargs)
             self._sampling.add_defaults(body, adapter.lora_path)

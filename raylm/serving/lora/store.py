@@ -90,12 +90,11 @@ class AdapterStore:
 
     def read_version(self, name: str) -> str | None:
         """Returns a digest that changes with the adapter's files, or None if the adapter doesn't exist."""
+        folder = self._find_folder(name)
         versions = []
-        for file in _FILES:
-            path = self._get_path(name, file)
-            if not path.is_file():
-                break
-            versions.append(read_file_version(path))
+        with suppress(FileNotFoundError, NotADirectoryError):
+            for file in _FILES:
+                versions.append(read_file_version(self._check_path(name, folder / file)))
         if not versions:
             return None
         return hashlib.sha256("\n".join(versions).encode()).hexdigest()[:_VERSION_DIGITS]
@@ -163,10 +162,16 @@ class AdapterStore:
         return self._single_folder
 
     def _get_path(self, name: str, file: str) -> AnyPath:
-        path = self._root / (f"{name}/adapter" if self.is_run(name) else self._single_folder or name) / file
+        return self._check_path(name, self._find_folder(name) / file)
+
+    def _find_folder(self, name: str) -> AnyPath:
+        return self._root / (f"{name}/adapter" if self.is_run(name) else self._single_folder or name)
+
+    def _check_path(self, name: str, path: AnyPath) -> AnyPath:
         is_outside = isinstance(path, Path) and not path.resolve().is_relative_to(Path(self._location).resolve())
         if is_outside and not self._single_folder:
-            raise ModelError(f"adapter {name}", f"{file} links outside the root folder.", "Replace it with a copy.")
+            problem = f"{path.name} links outside the root folder."
+            raise ModelError(f"adapter {name}", problem, "Replace it with a copy.")
         return path
 
 

@@ -7,7 +7,7 @@
    (../ingress.py).
 3. Only if the server has a gateway (../gateway/): stage 2 runs there, and the request is forwarded to a replica.
 4. `UsageMiddleware` (usage.py): counts tokens, separates the prefix caches of API keys, hides the client's request id
-   from vLLM, and aborts cancelled requests.
+   from vLLM, and aborts cancelled requests. With adapters, two wrappers come first (../lora/routes.py).
 5. vLLM's own middleware.
 6. Validation of the JSON body (../request_validation.py), which also loads the requested LoRA adapter (../lora/).
    The limits in ../request_cost.py then apply to the parsed request.

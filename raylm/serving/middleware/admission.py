@@ -59,6 +59,14 @@ class AdmissionSettings:
     cors: dict[str, Any] = field(default_factory=dict)
     """Arguments of Starlette's CORSMiddleware."""
 
+    @property
+    def has_shared_limits(self) -> bool:
+        """Whether a limit applies across requests, so that a single process has to see all of them to enforce it."""
+        limits = [self.limits.max_concurrent]
+        for owner in (self.limits, *self.keys):
+            limits += [owner.requests_per_minute, owner.tokens_per_minute]
+        return any(limits)
+
     def with_fallback_key(self, key: ApiKey) -> "AdmissionSettings":
         """Returns the settings, with this key if they have no keys."""
         return self if self.keys else replace(self, keys=(key,))

@@ -27,7 +27,7 @@ from raylm.models.lora.load import continue_adapter
 from raylm.models.tokenizer import load_tokenizer
 from raylm.serving.lora.checks import resolve_adapters
 from raylm.serving.lora.routes import serve_adapters
-from tests.serving.lora.support import pool_of
+from tests.serving.lora.support import load_adapter, pool_of
 from tests.support.small_updates import load
 
 
@@ -76,7 +76,7 @@ def test_every_command_refuses_a_retrained_base(base: Path, adapter: Path, tmp_p
         (lambda: run_merge(adapter, tmp_path / "merged", None), str(adapter)),
         (lambda: check_generation(GenerateConfig(**settings, prompts=["a"])), str(adapter)),
         (lambda: resolve_adapters(ServeArgs(**settings)), "adapter adapter"),
-        (lambda: asyncio.run(pool_of(tmp_path, tmp_path, base)[0].get("adapter")), "adapter adapter"),
+        (lambda: load_adapter(pool_of(tmp_path, tmp_path, base)[0], "adapter"), "adapter adapter"),
     ):
         with pytest.raises(ModelError, match=BASE_FILE) as refused:
             use()
@@ -92,7 +92,7 @@ def test_a_running_replica_keeps_its_base_but_a_new_one_does_not_start(
     planned = resolve_adapters(args).accepted
     pool, _ = pool_of(tmp_path, tmp_path, base)
     retrain(base)
-    asyncio.run(pool.get(adapter.name))
+    load_adapter(pool, adapter.name)
     with pytest.raises(ServingError) as refused:
         asyncio.run(serve_adapters(None, None, args, AsyncExitStack(), planned))
     assert refused.value.where == str(base)

@@ -1,10 +1,14 @@
 """Generated adapters, reference outputs, and a fake engine that counts loaded adapters."""
 
+import asyncio
 import json
 import shutil
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
 from typing import Any
+
+from anyio.from_thread import BlockingPortal, start_blocking_portal
 
 from raylm.models.lora.base_model import sample_base
 from raylm.models.lora.files import read_linear_shapes
@@ -87,24 +91,60 @@ class CountingEngine:
 
     def __init__(self) -> None:
         self.loads: list[tuple[str, int]] = []
+        self.removed_ids: list[int] = []
 
     async def add_lora(self, request: Any) -> None:
         assert Path(request.lora_path, "adapter_model.safetensors").is_file()
         self.loads.append((request.lora_name, request.lora_int_id))
 
     async def remove_lora(self, engine_id: int) -> None:
-        """Does nothing."""
+        self.removed_ids.append(engine_id)
 
 
 def pool_of(
-    root: Path | str, tmp_path: Path, model: Path, *, max_rank: int = 16, fresh_s: float = 0.0
+    root: Path | str, tmp_path: Path, model: Path, *, max_adapters: int = 32, fresh_s: float = 0.0
 ) -> tuple[AdapterPool, CountingEngine]:
     engine = CountingEngine()
     adapters = AdapterStore(str(root))
     adapters.cache_ttl_s = fresh_s
-    shapes = read_linear_shapes(str(model))
-    base = sample_base(str(model))
-    return AdapterPool(adapters, engine, tmp_path / "copies", base=base, linear=shapes, max_rank=max_rank), engine
+    limits: dict[str, Any] = {"linear": read_linear_shapes(str(model)), "max_rank": 16, "max_adapters": max_adapters}
+    return AdapterPool(adapters, engine, tmp_path / "copies", base=sample_base(str(model)), **limits), engine
+
+
+async def request_adapter(pool: AdapterPool, name: str) -> Any:
+    """Returns the LoRARequest for a request that ends at once."""
+    async with pool.use(name) as adapter:
+        return adapter
+
+
+def load_adapter(pool: AdapterPool, name: str) -> Any:
+    """Returns an adapter's first version. The pool stops checking it, because the event loop ends."""
+    return asyncio.run(request_adapter(pool, name))
+
+
+class RunningPool:
+    """A pool whose checks go on in another thread, as they do between a server's requests."""
+
+    def __init__(self, pool: AdapterPool, portal: BlockingPortal) -> None:
+        self._pool = pool
+        self._portal = portal
+
+    def get(self, name: str) -> Any:
+        """Returns the LoRARequest for a request that ends at once."""
+        return self._portal.call(request_adapter, self._pool, name)
+
+    def use(self, name: str) -> AbstractContextManager[Any]:
+        """Yields the LoRARequest for a request that lasts as long as the block."""
+        return self._portal.wrap_async_context_manager(self._pool.use(name))
+
+
+@contextmanager
+def run_pool(pool: AdapterPool) -> Iterator[RunningPool]:
+    with start_blocking_portal() as portal:
+        try:
+            yield RunningPool(pool, portal)
+        finally:
+            portal.call(pool.close)
 
 
 def edit_config(**changes: Any) -> Callable[[Path], None]:

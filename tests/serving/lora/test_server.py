@@ -6,7 +6,6 @@ The server of this module is a replica without Ray Serve.
 import io
 import json
 import shutil
-import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from functools import cache
@@ -24,10 +23,11 @@ from raylm.exporting.merge import run_merge
 from raylm.inference.chat import open_chat
 from raylm.models.files.export_record import ExportRecord
 from raylm.models.template_defaults import set_default_system
+from raylm.serving.proxy import make_base_models_header
 from tests.serving.admission_support import logged
 from tests.serving.lora.completions import COMMON, TOKENS, Answer, agree, ask
 from tests.serving.lora.support import build_adapter, greedy, is_greedy, merged_model, replace_adapter
-from tests.serving.servers import KEY, PLAIN, Running, replica_process
+from tests.serving.servers import KEY, MODEL, PLAIN, Running, replica_process, running_server
 from tests.support.tiny_model import CHATML, build_tiny_model, set_default_sampling
 from tests.support.vllm_programs import VllmPrograms
 from tests.support.waiting import wait_until
@@ -202,6 +202,7 @@ def test_a_new_version_gets_neither_weights_nor_blocks_of_the_old_one(
     end with the old one."""
     assert agree(ask(server, "one")[0], expected("one"))
     assert ask(server, f"{BASE}:one")[1]["usage"]["prompt_tokens_details"]["cached_tokens"] >= 128
+    before, _ = ask(server, "one", COMMON[:1], 1)
     started: list[int] = []
     enough = [1800]
 
@@ -216,7 +217,7 @@ def test_a_new_version_gets_neither_weights_nor_blocks_of_the_old_one(
         long = threads.submit(read_long_answer)
         wait_until(lambda: started, "the long answer has begun")
         replace_adapter(root / "one", made / "one-v2")
-        time.sleep(1.05)  # the rule: replicas check the files once a second
+        wait_until(lambda: not agree(ask(server, "one", COMMON[:1], 1)[0], before), "the new version is served")
         found, body = ask(server, "one")
         enough[0] = len(started) + 50
         long.result()
@@ -227,6 +228,11 @@ def test_a_new_version_gets_neither_weights_nor_blocks_of_the_old_one(
     again, body = ask(server, "one")
     assert agree(again, expected("one-v2"))
     assert body["usage"]["prompt_tokens_details"]["cached_tokens"] >= 128
+
+
+def test_haproxy_is_asked_to_route_more_adapters_than_the_engine_holds(server: Running) -> None:
+    name, value = make_base_models_header([BASE])
+    assert server.get("/health").headers[name.decode()] == value.decode()
 
 
 def test_no_client_loads_a_path(server: Running, made: Path) -> None:
@@ -306,3 +312,34 @@ def test_the_access_log_names_adapters(server: Running) -> None:
         assert answer.status_code == 200
         line = logged(server, request_id)
         assert (line["model"], line["prompt_tokens"], line["completion_tokens"]) == (named, len(COMMON), 2)
+
+
+@pytest.mark.slow
+def test_two_replicas_share_out_the_adapters_and_speculate_with_them(
+    base: Path, made: Path, expected: Callable[..., Answer], tmp_path: Path
+) -> None:
+    names = [f"adapter-{number}" for number in range(12)]
+    for name in names:
+        shutil.copytree(made / "one", tmp_path / "adapters" / name)
+    settings = [f"adapters={tmp_path / 'adapters'}", "max_loras=1", "num_replicas=2", "speculation=suffix"]
+    with running_server(base, tmp_path, [*settings, "dtype=float32"]) as server:
+
+        def list_copies() -> list[list[str]]:
+            folders = server.ray_dir.glob("raylm-adapters-*")
+            return [[copy.name.partition("@")[0] for copy in folder.iterdir()] for folder in folders]
+
+        for name in names:
+            for model in (name, f"{MODEL}:{name}") * 3:
+                assert agree(ask(server, model)[0], expected("one"))
+            assert sum(copies.count(name) for copies in list_copies()) == 1
+        wait_until(lambda: all(0 < len(copies) <= 4 for copies in list_copies()), "both keep a few copies")
+        schema = {"type": "array", "items": {"enum": ["x", "yy"]}, "minItems": 3, "maxItems": 3}
+        for _ in range(2):  # its copy is gone the first time, and its response is drafted the second time
+            response = server.client().chat.completions.create(
+                model=names[0],
+                messages=[{"role": "user", "content": "hello"}],
+                response_format={"type": "json_schema", "json_schema": {"name": "words", "schema": schema}},
+                temperature=0,
+            )
+            assert len(json.loads(response.choices[0].message.content or "")) == 3
+        assert server.metrics()["vllm:spec_decode_num_accepted_tokens_total"] > 0

@@ -16,7 +16,8 @@ from raylm.serving.lora.checks import open_adapter_store, resolve_adapters
 from raylm.serving.lora.pool import UnknownAdapterError
 from raylm.serving.lora.store import AdapterStore
 from raylm.serving.plan import split_models
-from tests.serving.lora.support import build_adapter, edit_config, only_pickle, pool_of
+from tests.serving.lora.support import build_adapter, edit_config, load_adapter, only_pickle, pool_of, run_pool
+from tests.support.waiting import wait_until
 
 HOSTILE = [
     "..",
@@ -56,15 +57,15 @@ def test_no_request_loads_files_outside_of_the_folder(
 ) -> None:
     pool, engine = pool_of(guarded / "root", tmp_path, served_model_dir)
     with pytest.raises((UnknownAdapterError, ModelError)):
-        asyncio.run(pool.get(name))
+        load_adapter(pool, name)
     assert engine.loads == []
 
 
 def test_links_within_the_root_are_followed(guarded: Path, served_model_dir: Path, tmp_path: Path) -> None:
     pool, _ = pool_of(guarded / "root", tmp_path, served_model_dir)
-    assert asyncio.run(pool.get("inner")).lora_name.startswith("inner@")
+    assert load_adapter(pool, "inner").lora_name.startswith("inner@")
     with pytest.raises(ModelError, match="links outside the root"):
-        asyncio.run(pool.get("linked"))
+        load_adapter(pool, "linked")
 
 
 def test_a_pickle_is_never_read(adapter_root: Path, served_model_dir: Path, tmp_path: Path) -> None:
@@ -76,14 +77,14 @@ def test_a_pickle_is_never_read(adapter_root: Path, served_model_dir: Path, tmp_
 
     (adapter_root / "one" / "adapter_model.bin").write_bytes(pickle.dumps(Trap()))
     pool, engine = pool_of(adapter_root, tmp_path, served_model_dir)
-    adapter = asyncio.run(pool.get("one"))
+    adapter = load_adapter(pool, "one")
     assert sorted(file.name for file in Path(adapter.lora_path).iterdir()) == [
         "adapter_config.json",
         "adapter_model.safetensors",
     ]
     only_pickle(adapter_root / "two")
     with pytest.raises(ModelError, match="adapter two: has weights in pickle format only"):
-        asyncio.run(pool.get("two"))
+        load_adapter(pool, "two")
     assert len(engine.loads) == 1
     assert not (tmp_path / "sprung").exists()
 
@@ -98,7 +99,7 @@ def test_runs_are_adapters_as_soon_as_they_have_one(two_versions: Path, served_m
     assert asyncio.run(pool.list_names()) == []
     (runs / "training/.adapter.12/new").rename(runs / "training/adapter")
     assert asyncio.run(pool.list_names()) == ["training"]
-    assert asyncio.run(pool.get("training")).lora_name.startswith("training@")
+    assert load_adapter(pool, "training").lora_name.startswith("training@")
 
 
 def test_no_link_leads_out_of_a_folder_of_runs(two_versions: Path, served_model_dir: Path, tmp_path: Path) -> None:
@@ -110,7 +111,7 @@ def test_no_link_leads_out_of_a_folder_of_runs(two_versions: Path, served_model_
     pool, engine = pool_of(runs, tmp_path, served_model_dir)
     for name in ("adapter-out", "run-out"):
         with pytest.raises(ModelError, match="links outside the root"):
-            asyncio.run(pool.get(name))
+            load_adapter(pool, name)
     assert engine.loads == []
 
 
@@ -154,15 +155,17 @@ def test_adapters_are_read_from_a_bucket(
     assert AdapterStore("s3://data/roots/a").list_names() == ["one"]
     args = ServeArgs(model=str(served_model_dir), adapters="s3://data/roots/a/")
     assert resolve_adapters(args).settings["max_lora_rank"] == 8
+    pool, _ = pool_of("s3://data/roots/a", tmp_path, served_model_dir, fresh_s=0.05)
+    with run_pool(pool) as running:
+        first = running.get("one")
+        bucket.upload_file(str(two_versions / "v2/adapter_model.safetensors"), "roots/a/one/adapter_model.safetensors")
+        bucket.upload_file(str(two_versions / "v2/adapter_config.json"), "roots/a/one/adapter_config.json")
+        wait_until(lambda: running.get("one").lora_name != first.lora_name, "the new version is served")
+    assert AdapterStore("s3://data/roots/a").read_version("absent") is None
     pool, _ = pool_of("s3://data/roots/a", tmp_path, served_model_dir)
-    first = asyncio.run(pool.get("one"))
-    assert asyncio.run(pool.get("one")) is first
-    for file in ("adapter_config.json", "adapter_model.safetensors"):
-        bucket.upload_file(str(two_versions / "v2" / file), f"roots/a/one/{file}")
-    assert asyncio.run(pool.get("one")).lora_name != first.lora_name
     for name in ("../secret", "secret", "..", "one/../../secret"):
         with pytest.raises(UnknownAdapterError):
-            asyncio.run(pool.get(name))
+            load_adapter(pool, name)
     single = ServeArgs(model=str(served_model_dir), adapter="s3://data/roots/secret")
     assert resolve_adapters(single).settings["max_lora_rank"] == 16
 
