@@ -219,9 +219,20 @@ HEADLINES = (
         other="plain serving",
         measured="raylm serves [the example config](../serve/speculative.yaml) with its untuned draft model and then "
         "without it, so these sides don't alternate. Replies are greedy, and end after 40 tokens at most. The details "
-        "add four and eight requests at once, where raylm drafts fewer tokens on a CPU. In two noisier runs, "
-        "speculation was slower than plain serving in some of these cases.",
+        "add four and eight requests at once, where raylm drafts fewer tokens on a CPU.",
         depends_on_cpu="partly",
         reason="The acceptance rate carries over to GPUs, but the cost of drafting and verifying doesn't.",
+    ),
+    Headline(
+        title="Suffix decoding",
+        workload="Granite 4.0 350M tuned on Snips, unseen requests",
+        script="speculation_fine_tune",
+        quantity="tokens/s, 1 at once",
+        better="higher",
+        ours="suffix",
+        other="plain serving",
+        measured="The servers run one after the other, and answer 40 other requests first. The details add `ngram`.",
+        depends_on_cpu="partly",
+        reason="The acceptance rate carries over to GPUs, but the cost of verifying doesn't.",
     ),
 )

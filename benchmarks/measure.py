@@ -59,6 +59,8 @@ RUNS = {
     "serve_startup": "--rounds 3",
     "speculation": "--prompts DATA/llamafactory-demo/alpaca_en_demo.json --rounds 3 --max-tokens 40 "
     "--concurrencies 1 4 8",
+    "speculation_fine_tune": "--snips DATA/snips",
+    "adapter_routing": "",
     "defaults": "--data DATA",  # only collects the cases that have been run
     "model_rates": "",  # likewise
     "default_rates": "--data DATA",

@@ -3,8 +3,9 @@
     python benchmarks/speculation.py --prompts FILE [--config serve/speculative.yaml] [--concurrencies 1 4 8]
 
 Both servers get the config's settings and the same chats, and decode greedily. No chat is sent twice, and the times
-include reading the prompts. One server runs all its rounds before the other starts, because two might not fit in
-memory. The last line of stdout is one JSON object.
+include reading the prompts. `--warm-up` chats come first and aren't timed, which gives suffix decoding something to
+remember. One server runs all its rounds before the other starts, because two might not fit in memory. The last line of
+stdout is one JSON object.
 """
 
 import argparse
@@ -14,13 +15,16 @@ import sys
 import time
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from itertools import islice
 from operator import attrgetter
 from pathlib import Path
 from typing import Any
 
 import httpx
+import psutil
 import yaml
 from prometheus_client.parser import text_string_to_metric_families
 
@@ -30,14 +34,21 @@ from benchmarks.rounds import NUM_ROUNDS, ROOT, summarize_rounds
 from raylm.serving.proxy import find_free_ports
 
 Chat = list[dict[str, Any]]
-Rounds = dict[int, list[list[Chat]]]
-"""Each round's chats, by the number of requests at once."""
 
-MIN_CHATS_PER_ROUND = 2
-WARM_UP: Chat = [{"role": "user", "content": "Hello!"}]
+PLAIN = "plain serving"
+GREETING: Chat = [{"role": "user", "content": "Hello!"}]
 COUNTER_PREFIX = "vllm:spec_decode_num_"
 LIMITS = httpx.Limits(max_keepalive_connections=0)
 """Allows any number of connections, and reuses none that the server might be closing."""
+
+
+@dataclass(frozen=True)
+class Workload:
+    """What each server is asked. rounds: each round's chats, by the number of requests at once."""
+
+    warm_up: list[Chat]
+    rounds: dict[int, list[list[Chat]]]
+    max_tokens: int
 
 
 @dataclass(frozen=True)
@@ -45,6 +56,7 @@ class Turn:
     """One round on one server. counts: how much vLLM's speculation counters grew."""
 
     tokens_per_second: float
+    cpu_ms_per_token: float
     answers: list[str]
     counts: Counter[str]
 
@@ -61,14 +73,26 @@ def read_chats(file: Path) -> list[Chat]:
     return chats
 
 
-def plan_rounds(chats: list[Chat], concurrencies: list[int], num_rounds: int) -> Rounds:
+def plan_workload(chats: list[Chat], options: argparse.Namespace) -> Workload:
     """Gives each round its own chats, so that none is in the prefix cache. Exits if there are too few."""
-    sizes = {concurrency: max(concurrency, MIN_CHATS_PER_ROUND) for concurrency in concurrencies}
-    num_needed = num_rounds * sum(sizes.values())
+    sizes = {concurrency: max(concurrency, options.round_size) for concurrency in options.concurrencies}
+    num_needed = options.warm_up + options.rounds * sum(sizes.values())
     if len(chats) < num_needed:
-        raise SystemExit(f"--prompts has {len(chats)} rows, but needs {num_needed}. Add rows, or lower --rounds.")
+        raise SystemExit(f"There are {len(chats)} prompts, but it needs {num_needed}. Add rows, or lower --rounds.")
     unused = iter(chats)
-    return {concurrency: [list(islice(unused, size)) for _ in range(num_rounds)] for concurrency, size in sizes.items()}
+    warm_up = list(islice(unused, options.warm_up))
+    rounds = {key: [list(islice(unused, size)) for _ in range(options.rounds)] for key, size in sizes.items()}
+    return Workload(warm_up, rounds, options.max_tokens)
+
+
+def read_cpu_seconds() -> float:
+    """Returns the CPU time of the server's processes so far, if this process has started Ray."""
+    seconds = 0.0
+    for process in psutil.Process().children(recursive=True):
+        with suppress(psutil.NoSuchProcess):
+            times = process.cpu_times()
+            seconds += times.user + times.system + times.children_user + times.children_system
+    return seconds
 
 
 def read_counters(client: httpx.Client) -> Counter[str]:
@@ -89,17 +113,19 @@ def measure_turn(client: httpx.Client, model: str, chats: list[Chat], concurrenc
         return client.post("/v1/chat/completions", json=request).raise_for_status().json()
 
     before = read_counters(client)
+    cpu_before = read_cpu_seconds()
     started = time.perf_counter()
     with ThreadPoolExecutor(concurrency) as threads:
         replies = list(threads.map(ask, chats))
     seconds = time.perf_counter() - started
+    cpu_seconds = read_cpu_seconds() - cpu_before
     num_tokens = sum(reply["usage"]["completion_tokens"] for reply in replies)
     print(f"{concurrency} at once: {num_tokens} tokens in {seconds:.1f} s", flush=True)
     answers = [reply["choices"][0]["message"]["content"] for reply in replies]
-    return Turn(num_tokens / seconds, answers, read_counters(client) - before)
+    return Turn(num_tokens / seconds, 1000 * cpu_seconds / num_tokens, answers, read_counters(client) - before)
 
 
-def measure_server(settings: dict[str, Any], rounds: Rounds, max_tokens: int) -> dict[int, list[Turn]]:
+def measure_server(settings: dict[str, Any], workload: Workload) -> dict[int, list[Turn]]:
     """Starts a server, warms it up, and returns its turns by concurrency."""
     (port,) = find_free_ports(1)
     with (
@@ -108,11 +134,29 @@ def measure_server(settings: dict[str, Any], rounds: Rounds, max_tokens: int) ->
     ):
         if key := os.environ.get("VLLM_API_KEY"):
             client.headers["Authorization"] = f"Bearer {key}"
-        measure_turn(client, server.model, [WARM_UP] * max(rounds), max(rounds), max_tokens=6)
-        return {
-            concurrency: [measure_turn(client, server.model, chats, concurrency, max_tokens) for chats in batches]
-            for concurrency, batches in rounds.items()
-        }
+        most = max(workload.rounds)
+        measure_turn(client, server.model, [GREETING] * most, most, max_tokens=6)
+        ask = partial(measure_turn, client, server.model, max_tokens=workload.max_tokens)
+        if workload.warm_up:
+            ask(workload.warm_up, most)
+        return {key: [ask(chats, key) for chats in batches] for key, batches in workload.rounds.items()}
+
+
+def compare_servers(settings: dict[str, Any], speculations: dict[str, Any], workload: Workload) -> dict[str, Any]:
+    """Returns the result for the named kinds of speculation, and for plain serving."""
+    servers = {
+        name: measure_server(settings | {"speculation": speculation}, workload)
+        for name, speculation in (speculations | {PLAIN: None}).items()
+    }
+    quantities = {}
+    details = {}
+    for concurrency in workload.rounds:
+        load = f"{concurrency} at once"
+        sides = {name: turns[concurrency] for name, turns in servers.items()}
+        quantities[f"tokens/s, {load}"] = summarize_rounds(sides, attrgetter("tokens_per_second"))
+        quantities[f"CPU ms/token, {load}"] = summarize_rounds(sides, attrgetter("cpu_ms_per_token"))
+        details |= {f"{name}, {load}": compare_turns(sides[name], sides[PLAIN]) for name in speculations}
+    return {"rounds": quantities, **details}
 
 
 def compare_turns(speculative: list[Turn], plain: list[Turn]) -> dict[str, object]:
@@ -130,27 +174,26 @@ def compare_turns(speculative: list[Turn], plain: list[Turn]) -> dict[str, objec
     return row
 
 
+def add_workload_options(parser: argparse.ArgumentParser) -> None:
+    """Adds the options for `plan_workload`."""
+    parser.add_argument("--concurrencies", nargs="+", type=int, default=[1, 4, 8])
+    parser.add_argument("--rounds", type=int, default=NUM_ROUNDS)
+    parser.add_argument("--round-size", type=int, default=2, help="chats per round, unless more run at once")
+    parser.add_argument("--warm-up", type=int, default=0, help="chats before the first round")
+    parser.add_argument("--max-tokens", type=int, default=256)
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--prompts", type=Path, required=True, help="JSON or JSON Lines with `prompt` or `messages`")
     parser.add_argument("--config", type=Path, default=ROOT / "serve/speculative.yaml", help="a Ray Serve config")
-    parser.add_argument("--concurrencies", nargs="+", type=int, default=[1, 4, 8])
-    parser.add_argument("--rounds", type=int, default=NUM_ROUNDS)
-    parser.add_argument("--max-tokens", type=int, default=256)
+    add_workload_options(parser)
     options = parser.parse_args()
     settings = yaml.safe_load(options.config.read_text())["applications"][0]["args"]
     if not settings.get("speculation"):
         parser.error(f"{options.config} has nothing to compare. Add `speculation` to its `args`.")
-    rounds = plan_rounds(read_chats(options.prompts), options.concurrencies, options.rounds)
-    speculative = measure_server(settings, rounds, options.max_tokens)
-    plain = measure_server(settings | {"speculation": None}, rounds, options.max_tokens)
-    speeds = {}
-    details = {}
-    for concurrency in rounds:
-        sides = {"speculation": speculative[concurrency], "plain serving": plain[concurrency]}
-        speeds[f"tokens/s, {concurrency} at once"] = summarize_rounds(sides, attrgetter("tokens_per_second"))
-        details[f"{concurrency} at once"] = compare_turns(speculative[concurrency], plain[concurrency])
-    print(json.dumps({"rounds": speeds, **details}))
+    workload = plan_workload(read_chats(options.prompts), options)
+    print(json.dumps(compare_servers(settings, {"speculation": settings["speculation"]}, workload)))
 
 
 if __name__ == "__main__":

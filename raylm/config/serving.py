@@ -132,7 +132,8 @@ class ModelArgs(ActorPlacementConfig):
     """Folder or URI (s3://, gs://, …) that contains PEFT adapter folders, or runs. Each is served
     under its name."""
     max_loras: int = Field(default=8, ge=1)
-    """Maximum number of LoRA adapters an engine keeps in memory. The least recently used is evicted."""
+    """Maximum number of LoRA adapters an engine keeps in memory. The least recently used is evicted. Four times as
+    many stay on the replica's disk."""
     max_lora_rank: Annotated[int, Field(ge=1, le=512)] | None = None
     """Maximum LoRA rank. Default: the highest rank among the adapters found at startup, or 64 if there are none. At
     least 64 for a folder of runs."""
@@ -206,7 +207,7 @@ class ServeArgs(ModelArgs):
     models: list[ModelArgs] = []
     """Several models behind one URL, each with its own engine."""
     gateway: Literal["auto", "always"] = "auto"
-    """Run a separate process that routes requests to the engines. `auto` starts it for multiple models, or for limits
+    """Run separate processes that route requests to the engines. `auto` starts them for multiple models, or for limits
     shared across replicas."""
     api_key_file: Literal["none"] | AbsolutePath | None = None
     """File containing the API key, or a YAML list of keys and their limits. Clients send the key as a bearer token,
@@ -279,8 +280,9 @@ class ServeConfig(ServeArgs):
     proxy). `auto` selects HAProxy if it is installed and can reach the replicas: on a single node, or if `host` is not
     a loopback address."""
     chat_affinity: bool = True
-    """Send a chat's turns to the replica that has its prefix cached, unless that replica is busy. With `false`, every
-    request goes to the least busy replica. Needs HAProxy, and doesn't apply behind the gateway."""
+    """Send a chat's turns to the replica that has its prefix cached, and an adapter's requests to one that has it
+    loaded, unless that replica is busy. With `false`, every request goes to the least busy replica. Needs HAProxy, and
+    doesn't apply behind the gateway."""
     tls_cert_file: AbsolutePath | None = None
     """Certificate chain (PEM) for HTTPS. Needs the Python proxy, because Ray's HAProxy does not support TLS."""
     tls_key_file: AbsolutePath | None = None
