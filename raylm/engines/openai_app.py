@@ -145,6 +145,12 @@ class ServedModels:
         """Makes vLLM refuse requests with this `model`."""
         self._models.lora_requests.pop(model, None)
 
+    def remove_version(self, lora_request: "LoRARequest") -> None:
+        """Removes every `model` that uses this version of an adapter."""
+        for model, adapter in list(self._models.lora_requests.items()):
+            if adapter is lora_request:
+                self.remove_adapter(model)
+
     def _get_model_name(self, lora_request: "LoRARequest | None" = None) -> str:
         """Returns the model name for a response. In the engine, an adapter has the name NAME@VERSION."""
         base_name = self.base_names[0]

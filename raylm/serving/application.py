@@ -20,6 +20,8 @@ GATEWAY_DEPLOYMENT = "gateway"
 _MIN_GATEWAYS = 2
 _REQUESTS_PER_GATEWAY = 100
 """At 25 chunks/s per stream, this is half of what one gateway can forward."""
+_GATEWAY_DOWNSCALE_DRAIN_S = 600.0
+"""How long a surplus gateway may finish its responses, since the user never asked for it to scale."""
 _HEAD_RESOURCE = "node:__internal_head__"
 
 DeploymentOptions = Mapping[str, Mapping[str, Any]]
@@ -85,6 +87,10 @@ def build_application(
     routes = [
         EngineRoute(model.deployment, model.names, scales_to_zero=model.args.min_replicas == 0) for model in plan.models
     ]
+    scaling = _make_gateway_scaling(plan)
+    drain_s = max(model.args.graceful_shutdown_timeout_s for model in running)
+    if "autoscaling_config" in scaling:
+        drain_s = max(drain_s, _GATEWAY_DOWNSCALE_DRAIN_S)
     gateway = serve.deployment(
         serve.ingress()(Gateway),
         name=GATEWAY_DEPLOYMENT,
@@ -93,8 +99,8 @@ def build_application(
             "resources": _choose_gateway_resources(plan),
             "runtime_env": make_runtime_env(GRPC_ENVIRONMENT, keep_key=True),
         },
-        **_make_gateway_scaling(plan),
-        graceful_shutdown_timeout_s=max(model.args.graceful_shutdown_timeout_s for model in running),
+        **scaling,
+        graceful_shutdown_timeout_s=drain_s,
         logging_config=_make_logging_config(),
         **_COMMON_OPTIONS,
         **make_surge_options(),

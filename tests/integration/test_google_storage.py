@@ -100,4 +100,6 @@ def test_a_killed_run_is_resumed_exported_and_evaluated_on_new_machines(
     expected = raylm.evaluate(
         {"model": str(uninterrupted), "against": base, "sample_completions": 0, "output": "local"}
     )
-    assert stored.rows_dataframe["nats"].tolist() == pytest.approx(expected.rows_dataframe["nats"].tolist(), rel=1e-4)
+    losses = stored.rows_dataframe["nats"].dropna().tolist()  # the other rows are answers
+    assert losses
+    assert losses == pytest.approx(expected.rows_dataframe["nats"].dropna().tolist(), rel=1e-4)

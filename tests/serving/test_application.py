@@ -72,6 +72,7 @@ def test_a_gateway_has_replicas_unless_it_counts_requests(
     scaling = gateway._deployment_config.autoscaling_config
     assert num_gateways == ((scaling.min_replicas, scaling.max_replicas) if scaling else (gateway.num_replicas,) * 2)
     assert (HEAD_NODE_RESOURCE_NAME in gateway.ray_actor_options["resources"]) == is_on_head
+    assert gateway._deployment_config.graceful_shutdown_timeout_s == (600 if scaling else 30)
     assert is_autoscaled(plan) == (bool(scaling) or plan.config.is_autoscaled)
 
 

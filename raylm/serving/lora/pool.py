@@ -12,6 +12,7 @@ import asyncio
 import logging
 import shutil
 import tempfile
+import time
 from collections import OrderedDict
 from collections.abc import AsyncIterator, Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -38,6 +39,9 @@ logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
+REFUSAL_TTL_S = 60.0
+"""Seconds until a refused version is tried again, since the reason may have passed, such as a lack of memory."""
+
 
 class UnknownAdapterError(ServingError):
     """No adapter has this name."""
@@ -56,8 +60,9 @@ class _Adapter:
     """For each request in progress, the lowest id that it may use. vLLM looks up the version a moment after `use`, so
     it can get a later one."""
     refused_version: str | None = None
+    refused_until_s: float = 0.0
     error: Exception | None = None
-    """Why the last check failed."""
+    """The latest failure since a version was loaded. It's logged once."""
     is_checked: asyncio.Event = field(default_factory=asyncio.Event)
 
 
@@ -96,6 +101,8 @@ class AdapterPool:
         """Returns the names of all adapters, sorted. Raises ServingError if the storage does not respond."""
         self.num_listed = 0
         """The number of adapters in the storage when it was last listed."""
+        self.on_delete: Callable[[LoRARequest], None] = lambda copy: None
+        """Called before a copy is deleted."""
         self._adapters = OrderedDict[str, _Adapter]()
         """The least recently used comes first."""
         self._watchers: set[asyncio.Task[None]] = set()
@@ -168,10 +175,11 @@ class AdapterPool:
             if not _is_up_to_date(adapter, version):
                 adapter.current = await self._load(name, version)
                 adapter.copies.append(adapter.current)
-            adapter.error = None
+                adapter.error = None
         except Exception as error:  # requests raise it, since nobody awaits this task
             if isinstance(error, ModelError):
                 adapter.refused_version = version
+                adapter.refused_until_s = time.monotonic() + REFUSAL_TTL_S
             if isinstance(error, OSError | StorageError):
                 error = ServingError(f"adapter {name}", f"cannot be read: {describe_io_error(error)}.", "Try again.")
             if adapter.current and str(error) != str(adapter.error):
@@ -184,6 +192,7 @@ class AdapterPool:
             if copy is adapter.current or any(lowest_id <= copy.lora_int_id for lowest_id in adapter.users):
                 return
             adapter.copies.remove(copy)
+            self.on_delete(copy)
             # The engine takes its messages in order, so once it replies, it has dropped any aborted requests too.
             with suppress(Exception):
                 await self._engine.remove_lora(copy.lora_int_id)
@@ -253,7 +262,8 @@ class AdapterPool:
 
 
 def _is_up_to_date(adapter: _Adapter, version: str) -> bool:
-    """Returns whether the adapter has a copy to serve, and this version is that copy or has been refused."""
+    """Returns whether the adapter has a copy to serve, and this version is that copy or has just been refused."""
     if adapter.current is None or not Path(adapter.current.lora_path, WEIGHTS_FILE).exists():
         return False
-    return version == adapter.refused_version or adapter.current.lora_name == f"{adapter.name}@{version}"
+    is_refused = version == adapter.refused_version and time.monotonic() < adapter.refused_until_s
+    return is_refused or adapter.current.lora_name == f"{adapter.name}@{version}"

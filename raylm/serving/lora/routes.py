@@ -125,6 +125,7 @@ class AdapterResolver:
         self._pool = pool
         self._max_loras = max_loras
         self._models = ServedModels(vllm_models, self._list_adapters)
+        pool.on_delete = self._models.remove_version  # audio routes read the table without calling `resolve`
         self._find_record = lru_cache(maxsize=1024)(find_record)  # each version has its own folder
 
     async def hold_adapter(self, app: App, scope: Scope, receive: Receive, send: Send) -> None:

@@ -9,6 +9,7 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -130,6 +131,16 @@ def test_a_refused_version_does_not_replace_the_one_that_is_served(
     edit_config(use_dora=False)(adapter_root / "two")
     wait_until(lambda: is_served(pool, "two"), "the repaired adapter is served")
     assert len(engine.loads) == 2
+
+
+def test_a_version_that_the_engine_once_rejected_is_tried_again(
+    pool: RunningPool, engine: CountingEngine, adapter_root: Path, two_versions: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raylm.serving.lora.pool.REFUSAL_TTL_S", 0.05)
+    first = pool.get("one")
+    monkeypatch.setattr(engine, "add_lora", AsyncMock(side_effect=[Exception("out of memory"), None]))
+    replace_adapter(adapter_root / "one", two_versions / "v2")
+    wait_until(lambda: pool.get("one") is not first, "the new version is served")
 
 
 def test_files_that_are_being_written_are_not_loaded(
@@ -289,3 +300,15 @@ def test_the_list_of_models_reads_no_adapter(
         ("base:one", "one", "base", 256),
         ("base:two", "two", "base", 256),
     ]
+
+
+def test_vllms_table_has_no_deleted_copy(adapter_root: Path, served_model_dir: Path, tmp_path: Path) -> None:
+    """The engine would die if it had to reread one."""
+    pool, _ = pool_of(adapter_root, tmp_path, served_model_dir, max_adapters=1, fresh_s=0.005)
+    models: Any = SimpleNamespace(base_model_paths=[SimpleNamespace(name="base")], lora_requests={})
+    AdapterResolver(models, pool, AdapterSampling(ModelArgs(model=str(served_model_dir))), max_loras=8)
+    with run_pool(pool) as running:
+        models.lora_requests |= dict.fromkeys(("one", "base:one"), running.get("one"))
+        models.lora_requests["two"] = running.get("two")
+        wait_until(lambda: list_copies(tmp_path) == ["two"], "the first copy is deleted")
+    assert list(models.lora_requests) == ["two"]

@@ -333,7 +333,7 @@ def test_two_replicas_share_out_the_adapters_and_speculate_with_them(
                 assert agree(ask(server, model)[0], expected("one"))
             assert sum(copies.count(name) for copies in list_copies()) == 1
         wait_until(lambda: all(0 < len(copies) <= 4 for copies in list_copies()), "both keep a few copies")
-        schema = {"type": "array", "items": {"enum": ["x", "yy"]}, "minItems": 3, "maxItems": 3}
+        schema = {"enum": ["the quick brown fox", "jumps over the lazy dog"]}
         for _ in range(2):  # its copy is gone the first time, and its response is drafted the second time
             response = server.client().chat.completions.create(
                 model=names[0],
@@ -341,5 +341,5 @@ def test_two_replicas_share_out_the_adapters_and_speculate_with_them(
                 response_format={"type": "json_schema", "json_schema": {"name": "words", "schema": schema}},
                 temperature=0,
             )
-            assert len(json.loads(response.choices[0].message.content or "")) == 3
+            assert json.loads(response.choices[0].message.content or "") in schema["enum"]
         assert server.metrics()["vllm:spec_decode_num_accepted_tokens_total"] > 0
