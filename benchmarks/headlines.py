@@ -122,8 +122,7 @@ HEADLINES = (
         better="lower",
         other="stock",
         measured="The other side is DeepSpeed as Transformers' Trainer sets it up, but with raylm's bucket size. "
-        "Both train all weights in fp32, with AdamW and gradient checkpointing. A noisier run of the same step "
-        "gave 1.23 (1.10 to 1.97), so read this as a tie.",
+        "Both train all weights in fp32, with AdamW and gradient checkpointing.",
         depends_on_cpu="partly",
         reason="Gloo's collectives don't overlap with compute as NCCL's do. On a GPU, stock DeepSpeed would run in "
         "bf16 mode, while raylm keeps fp32 weights under autocast, which this doesn't measure.",

@@ -87,8 +87,7 @@ means twice as fast or half the memory. The first rows leave out Ray Train, whos
 [cancels the lead over LMFlow](comparison.md#from-the-command-to-a-model).
 
 These benchmarks ran on CPUs with small models, so compare the ratios rather than the absolute speeds. `make bench`
-regenerates this page, and `make bench-gpu` measures your own GPU. Training results from before 2026-12-31 used an
-allocator setting that raylm has since dropped, and that saved about a tenth of a small model's step.
+regenerates this page, and `make bench-gpu` measures your own GPU.
 
 ## Comparisons
 

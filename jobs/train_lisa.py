@@ -27,7 +27,7 @@ def main(args: argparse.Namespace) -> None:
         "data": args.data,
         "eval_ratio": 0.1,
         "method": "lisa",
-        "lisa": {"num_active_layers": 2, "interval_steps": 5},  # switch often in a short run, so more layers get a turn
+        "lisa": {"num_active_layers": 2, "interval_steps": 5},  # so that this short demo switches a few times
         "use_gpu": args.use_gpu,
         "num_epochs": 1,
         "output": args.output,

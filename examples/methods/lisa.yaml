@@ -14,4 +14,4 @@ training:
   global_batch_size: 12  # keeps this demo short
 lisa:
   num_active_layers: 2
-  interval_steps: 5  # switch several times per epoch, so that more blocks get a turn
+  interval_steps: 5  # so that this short demo switches a few times

@@ -81,42 +81,36 @@ def test_the_docs_quote_the_stored_scores() -> None:
         assert quote.format_map(scores) in read_prose(page)
 
 
-def test_the_readme_quotes_the_computed_tokens() -> None:
-    one_worker = measure.stored_results()["sft_throughput"]["result"]["tool-calls"]["raylm / TRL"]
-    [eight_workers] = re.findall(rf"([\d.]+) instead of {one_worker:.2f} with the same batch on eight", measure.page())
-    quote = f"{one_worker:.0%} of TRL's tokens with one worker, and {float(eight_workers):.0%} with eight"
-    assert quote in read_prose("README.md")
+def compute_speedup(script: str, quantity: str) -> float:
+    """Returns how many times as fast raylm was as the script's peer."""
+    [headline] = [headline for headline in HEADLINES if headline.script == script]
+    rounds = measure.stored_results()[script]["result"]["rounds"][quantity]
+    return statistics.median(measure.list_advantages(headline, rounds))
 
 
-def test_the_readme_quotes_the_comparison_with_lmflow() -> None:
-    result = measure.stored_results()["whole_command"]["result"]
-    [headline] = [headline for headline in HEADLINES if headline.script == "whole_command"]
-    mixed = statistics.median(measure.list_ratios(headline, result["rounds"]["CPU seconds, all lengths"]))
-    short = statistics.median(measure.list_ratios(headline, result["rounds"]["CPU seconds, short rows"]))
-    on_ray_train_s = result["LoRA, short rows: raylm on Ray Train"]["CPU seconds"]
-    lmflow_s = result["LoRA, short rows: LMFlow"]["CPU seconds"]
-    readme = read_prose("README.md")
-    assert f"{mixed:.0%} of LMFlow's CPU time on rows of mixed lengths, and {short:.0%} on short rows" in readme
-    assert f"{on_ray_train_s / lmflow_s:.0%} with Ray Train" in readme
-
-
-def test_the_readme_quotes_where_raylm_loses() -> None:
-    ratios = {}
-    results = measure.stored_results()
-    for headline in HEADLINES:
-        if measure.is_measured(headline, results):
-            rounds = results[headline.script]["result"]["rounds"][headline.quantity]
-            ratios[headline.script] = statistics.median(measure.list_ratios(headline, rounds))
-    readme = read_prose("README.md")
-    assert f"tokenizes {1 - ratios['tokenizing']:.0%} slower" in readme
-    assert f"server is {1 - ratios['serve_overhead']:.0%} slower" in readme
-    assert f"takes {ratios['serve_startup'] - 1:.0%} longer to start" in readme
+def test_the_readmes_table_has_the_stored_speeds() -> None:
+    commands = measure.stored_results()["whole_command"]["result"]
+    seconds = [commands[f"LoRA, short rows: {tool}"]["CPU seconds"] for tool in ("LMFlow", "raylm on Ray Train")]
+    expected = [
+        compute_speedup(script, f"conversations/s, {dataset}")
+        for dataset in ("tool-calls", "agents", "nothing-shared")
+        for script in ("sft_throughput", "sft_throughput-hybrid")
+    ]
+    expected += [
+        compute_speedup("whole_command", "CPU seconds, all lengths"),
+        compute_speedup("whole_command", "CPU seconds, short rows"),
+        seconds[0] / seconds[1],
+        compute_speedup("tokenizing", "tokens/s"),
+        compute_speedup("serve_overhead", "tokens/s, smollm2, 16 streams"),
+        compute_speedup("serve_startup", "seconds to start"),
+    ]
+    assert re.findall(r"([\d.]+)\u00d7", read_prose("README.md")) == [f"{speedup:.1f}" for speedup in expected]
 
 
 def test_the_comparison_page_quotes_every_whole_command() -> None:
     lines = (measure.ROOT / "docs/comparison.md").read_text().splitlines()
     rows = {cells[0]: cells for line in lines if (cells := [cell.strip() for cell in line.split("|")[1:]])}
-    tools = rows["CPU seconds (peak memory)"]
+    tools = rows["CPU seconds"]
     result = measure.stored_results()["whole_command"]["result"]
     commands = [name for name in result if name.startswith(("LoRA", "LISA"))]
     assert commands
@@ -124,7 +118,7 @@ def test_the_comparison_page_quotes_every_whole_command() -> None:
         case, tool = name.split(": ")
         costs = result[name]
         mark = "†" if costs["runs"] == 1 else ""
-        expected = f"{costs['CPU seconds']:.0f} ({costs['peak memory, MiB'] / 1024:.1f} GiB){mark}"
+        expected = f"{costs['CPU seconds']:.0f}{mark}"
         assert rows[case][tools.index(tool)] == expected
 
 
