@@ -27,6 +27,7 @@ from typing import TYPE_CHECKING, TypeVar
 
 import torch
 
+from raylm.engines.versions import has_vllm_0_36
 from raylm.utils.device import warm_up_vector_math
 
 if TYPE_CHECKING:
@@ -107,6 +108,8 @@ def exclude_float32(fits_kernel: KernelCheck) -> KernelCheck:
 def _apply_patches() -> None:
     enable_amx()
     warm_up_vector_math()
+    if has_vllm_0_36():  # it no longer has the modules below
+        return
     from vllm.model_executor.kernels.linear.scaled_mm import cpu as int8_kernels
     from vllm.v1.sample import rejection_sampler
     from vllm.v1.worker.cpu_model_runner import CPUModelRunner
