@@ -12,8 +12,10 @@ from transformers import CONFIG_MAPPING, AutoModelForCausalLM, AutoModelForImage
 
 import raylm
 from raylm.config.shared import ModelConfig
+from raylm.config.trainer import LoraConfig
 from raylm.errors import ModelError
 from raylm.models.load import load_model, load_model_config
+from raylm.models.lora.targets import select_targets
 from raylm.runs.checkpoints.layout import find_newest_checkpoint
 from raylm.training.resolve import resolve, resolve_with_tokenizer
 from tests.support.conversations import PAIRS, WriteDataset
@@ -80,6 +82,13 @@ def test_lora_needs_no_setting_and_the_export_matches_the_trainer(
     assert loss < 0.99 * untrained_loss
     torch.testing.assert_close(_compute_plain_loss(_load_plain(tmp_path / "run/export")), loss, rtol=1e-4, atol=0)
     assert compare_with_base(newer_model, tmp_path / "run/export", trained=".").keys() <= {"dtype"}
+
+
+@pytest.mark.parametrize("newer_model", ["lfm3"], indirect=True)
+def test_the_default_adapter_leaves_out_the_gate_that_vllm_refuses(newer_model: Path) -> None:
+    targets = select_targets(load_model(ModelConfig(path=str(newer_model)), CPU), LoraConfig()).target_modules
+    attention = {name.rpartition(".")[2] for name in targets if ".self_attn." in name}
+    assert attention == {"q_proj", "k_proj", "v_proj", "o_proj"}
 
 
 def test_qlora_is_planned_trained_and_merged(

@@ -169,10 +169,12 @@ def _exclude_from_default(model: "PreTrainedModel", linear: Sequence[str], *, ha
     mixtures = tuple(f"{parent}." for parent in parents if not parent.rpartition(".")[2].isdigit())
     mambas = [module for module in modules.values() if isinstance(getattr(module, "D", None), nn.Parameter)]
     bypassed = {getattr(mamba, name, None) for mamba in mambas for name in ("x_proj", "dt_proj", "out_proj")}
+    # vLLM 0.36 refuses a whole adapter over LFM3's attention gate, which it only knows as gate_proj.
+    unservable = ("g_proj",) if model.config.get_text_config().model_type == "lfm3" else ()
 
     def is_adapted(name: str) -> bool:
         parts = name.split(".")
-        if "router" in parts or modules[name] in bypassed:
+        if "router" in parts or modules[name] in bypassed or parts[-1] in unservable:
             return False
         if mixtures and (name.startswith(mixtures) or _is_taken_for_experts(model, name)):
             return has_expert_adapters and not any(part.endswith("gate") for part in parts)
