@@ -272,7 +272,7 @@ ODD_REQUESTS: dict[str, Request] = {
     "grammar that does not parse": completion(400, structured_outputs={"grammar": "root := ???"}),
     "schema that is none": completion(400, structured_outputs={"json": {"type": "hologram"}}),
     "two kinds of structured output": completion(400, structured_outputs={"regex": "a", "choice": ["b"]}),
-    "tool choice without tools": chat(400, tool_choice="auto"),
+    "tool choice without tools": chat(400, tool_choice="required"),
     "named tool that is not there": chat(
         400, tools=[TOOL], tool_choice={"type": "function", "function": {"name": "none"}}
     ),

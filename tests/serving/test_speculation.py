@@ -14,6 +14,7 @@ import torch
 
 from raylm.config.speculative import SpeculationConfig
 from raylm.engines.speculative import make_speculation_options
+from raylm.engines.versions import has_vllm_0_36, supports_unequal_vocabularies
 from raylm.engines.vllm_engine import CPU_LORA_WORKER_EXTENSION
 from tests.serving.speculation_support import dflash_head, eagle3_head, prompts, write_head
 from tests.support.published_models import Published
@@ -206,6 +207,7 @@ def test_nothing_is_drafted_above_the_limit(answers: dict[str, Any], name: str) 
     assert many["drafts"] < few["drafts"] / 2 if name == "ngram" else many["drafts"] < few["drafts"]
 
 
+@pytest.mark.skipif(has_vllm_0_36(), reason="this vLLM accepts them")
 @pytest.mark.parametrize("name", SPECULATED)
 def test_what_vllm_cannot_speculate_with_is_refused_not_ignored(answers: dict[str, Any], name: str) -> None:
     """docs/speculative-decoding.md lists these features."""
@@ -252,7 +254,8 @@ def test_heads_and_a_padded_draft_keep_the_completions(vllm: VllmPrograms, vocab
     rounds += [{"prompts": prompts(8, vocabulary, seed=3), "sampling": sampling} for sampling in FEATURES.values()]
     # For EAGLE-3, vLLM takes layers 2, n // 2 and n - 3, which are three from n = 7 on.
     deep = build_tiny_model(tmp_path / "deep", hidden_size=128, num_hidden_layers=8)
-    padded = near(deep, tmp_path / "padded", noise=0.02, vocab_size=352, num_hidden_layers=8)
+    padded_size = 352 if supports_unequal_vocabularies() else vocabulary
+    padded = near(deep, tmp_path / "padded", noise=0.02, vocab_size=padded_size, num_hidden_layers=8)
     speculations: dict[str, Any] = {
         "padded": {"method": "draft_model", "model": str(padded), "off_above": None},
         "eagle": {"method": "eagle", "model": eagle_head(deep, tmp_path / "eagle"), "off_above": 12},
@@ -312,6 +315,7 @@ def test_an_adapter_on_the_target_keeps_its_completions(
 
 
 @pytest.mark.slow
+@pytest.mark.skipif(not supports_unequal_vocabularies(), reason="this vLLM needs equal vocabularies")
 def test_an_extended_target_is_drafted_for_by_its_base(
     vllm: VllmPrograms, target: Path, vocabulary: int, tmp_path: Path
 ) -> None:
