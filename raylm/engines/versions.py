@@ -30,3 +30,11 @@ def import_cli_args() -> ModuleType:
 def supports_unequal_vocabularies() -> bool:
     """Returns whether a draft model's vocabulary size can differ from the target's (`use_heterogeneous_vocab`)."""
     return not has_vllm_0_36()
+
+
+def ignores_attention_adapters(architecture: str) -> bool:
+    """Returns whether vLLM would skip an adapter's joint query, key and value projection, and only log a warning.
+
+    vLLM 0.36 runs these classes on its Transformers backend, whose `PackedQKVFuser` sets no `packed_modules_mapping`.
+    """
+    return has_vllm_0_36() and architecture in ("Phi3ForCausalLM", "GPTBigCodeForCausalLM")

@@ -7,6 +7,7 @@ from raylm.data.templates.resolve import (
     log_fallback_template,
     warn_about_unknown_variables,
 )
+from raylm.engines.lora_support import check_vllm_lora_support
 from raylm.engines.precision import warn_if_change_is_lost
 from raylm.engines.speculative import make_speculation_options
 from raylm.engines.vllm_engine import (
@@ -24,7 +25,6 @@ from raylm.models.lora.base_model import check_adapter_base, sample_base
 from raylm.models.lora.files import (
     check_adapter_folder,
     check_cpu_lora_support,
-    check_vllm_lora_support,
     locate_adapter,
     read_adapter,
 )

@@ -17,6 +17,7 @@ from pydantic import JsonValue
 
 from raylm.config.train import TrainConfig
 from raylm.engines.engine_hooks import Generate, wrap_generate
+from raylm.engines.lora_support import check_vllm_lora_support
 from raylm.engines.vllm_engine import make_lora_request
 from raylm.errors import ModelError
 from raylm.models.lora import files
@@ -58,7 +59,7 @@ def find_servable_adapter(config: TrainConfig, folder: str, *, use_gpu: bool) ->
     """
     assert config.rollout is not None
     try:
-        files.check_vllm_lora_support(folder, config.rollout.engine)
+        check_vllm_lora_support(folder, config.rollout.engine)
         if not use_gpu:
             files.check_cpu_lora_support(folder)
         linear = files.read_linear_shapes(folder)

@@ -37,7 +37,7 @@ SERVABLE_RANKS = (1, 8, 16, 32, 64, 128, 256, 320, 512)
 Shape = tuple[int, ...]
 
 TRAIN_ON_MERGED = "Merge it (raylm adapter merge ADAPTER --output MODEL) and train a new adapter on the result."
-_MERGE = "Merge it (raylm adapter merge ADAPTER --output MODEL) and serve the result."
+SERVE_MERGED = "Merge it (raylm adapter merge ADAPTER --output MODEL) and serve the result."
 _COPY = "Copy the adapter folder again."
 _MAX_CONFIG_BYTES = 100 * 2**20
 # Initializations that do not change the weights of the base. Others do, such as PiSSA, OLoRA and LoftQ.
@@ -56,11 +56,6 @@ _FEATURES = {
 
 _VISION = re.compile(r"\b(\w*(vision|audio|projector)\w*|visual|image_tower|connector)\.")
 """Matches the names of modules outside the text decoder, which differ between versions of Transformers."""
-_WITHOUT_LORA = (
-    *("BloomFor", "Cohere2Moe", "Dbrx", "FalconFor", "FalconMamba", "GPT2", "GPTJ", "Gemma3n", "LlavaOnevision"),
-    *("Mamba", "StableLm", "Zamba2"),
-)
-"""How the names of classes begin for which vLLM has no LoRA."""
 _TRAINABLE = ("use_dora", "modules_to_save", "trainable_token_indices")
 _TRAINABLE_PARAMETER = re.compile(r"(.*\.)?((gate_up|up|down)_proj|(gate|up|down)_proj\.weight)")
 """Matches the entries of `target_parameters` that raylm trains: experts, and the feed-forward layers next to them."""
@@ -272,7 +267,7 @@ def check_servable(
         )
     warn_about_layers(pairs, linear or (), where)
     if round_up_lora_rank(rank) is None:
-        raise ModelError(where, f"its rank {rank} exceeds vLLM's maximum of {SERVABLE_RANKS[-1]}.", _MERGE)
+        raise ModelError(where, f"its rank {rank} exceeds vLLM's maximum of {SERVABLE_RANKS[-1]}.", SERVE_MERGED)
     if max_rank is not None and rank > max_rank:
         raise ModelError(
             where,
@@ -295,18 +290,11 @@ def warn_about_layers(adapted: Collection[str], linear: Iterable[str], where: st
         logger.warning("%s has no weights for %s. Was it trained on a smaller model?", where, missing[0])
 
 
-def check_vllm_lora_support(model: str, engine: Mapping[str, Any]) -> None:
-    """Raises ModelError if vLLM doesn't support LoRA for a model (folder or Hub ID) with these engine arguments."""
-    for name in read_config_json(model, engine.get("revision")).get("architectures") or ():
-        if name.startswith(_WITHOUT_LORA) and "model_impl" not in engine:
-            raise ModelError(model, f"vLLM cannot use an adapter with a {name}.", _MERGE)
-
-
 def check_cpu_lora_support(model: str, revision: str | None = None) -> None:
     """Raises ModelError if vLLM doesn't support LoRA on CPUs for a model (folder or Hub ID). With experts, it would
     call a GPU kernel, even for an attention-only adapter."""
     if has_experts(read_config_json(model, revision)):
-        raise ModelError(model, "has experts, so vLLM cannot run it with an adapter on CPUs.", _MERGE)
+        raise ModelError(model, "has experts, so vLLM cannot run it with an adapter on CPUs.", SERVE_MERGED)
 
 
 def read_linear_shapes(model: str, revision: str | None = None) -> dict[str, Shape] | None:
@@ -348,7 +336,7 @@ def read_linear_shapes(model: str, revision: str | None = None) -> dict[str, Sha
 
 def _check_features(config: Mapping[str, Any], where: str) -> None:
     if problem := _describe_extra_feature(config):
-        remedy = "It cannot be merged either: run it with PEFT." if any(map(config.get, _UNMERGEABLE)) else _MERGE
+        remedy = "It cannot be merged either: run it with PEFT." if any(map(config.get, _UNMERGEABLE)) else SERVE_MERGED
         raise ModelError(where, f"{problem}, which vLLM does not serve.", remedy)
 
 
@@ -371,7 +359,9 @@ def _pair_matrices(tensors: Mapping[str, Shape], where: str) -> dict[str, dict[s
     for name, shape in tensors.items():
         match = re.fullmatch(r"(?:base_model\.model\.)?(.+)\.lora_([AB])\.weight", name)
         if not match:
-            raise ModelError(where, f"contains {name}, which is not a low-rank matrix of a linear module.", _MERGE)
+            raise ModelError(
+                where, f"contains {name}, which is not a low-rank matrix of a linear module.", SERVE_MERGED
+            )
         pairs.setdefault(match[1], {})[match[2]] = shape
     for name, pair in pairs.items():
         if len(pair) < 2:
@@ -406,7 +396,7 @@ def _check_module(
         raise ModelError(
             where,
             f"adapts {name}, which is not a linear module of the base, or is its output layer.",
-            f"Serve it with the model it was trained on ({config.get('base_model_name_or_path')}). {_MERGE}",
+            f"Serve it with the model it was trained on ({config.get('base_model_name_or_path')}). {SERVE_MERGED}",
         )
     if linear[name] != (b_shape[0], a_shape[1]):
         raise ModelError(

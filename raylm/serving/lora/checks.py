@@ -8,6 +8,7 @@ from itertools import compress
 from typing import Any
 
 from raylm.config.serving import ModelArgs
+from raylm.engines.lora_support import check_vllm_lora_support
 from raylm.engines.vllm_engine import make_lora_arguments
 from raylm.errors import ConfigError, ModelError, ServingError, StorageError
 from raylm.models.files.export_record import identify_export
@@ -15,7 +16,6 @@ from raylm.models.files.folder import resolve_model_folder
 from raylm.models.lora.base_model import sample_base
 from raylm.models.lora.files import (
     Shape,
-    check_vllm_lora_support,
     read_linear_shapes,
     round_up_lora_rank,
 )

@@ -16,6 +16,7 @@ from safetensors.torch import save_file
 
 from raylm.cli import main
 from raylm.config.serving import ServeArgs
+from raylm.engines.lora_support import check_vllm_lora_support
 from raylm.engines.versions import has_vllm_0_36
 from raylm.engines.vllm_engine import CPU_LORA_WORKER_EXTENSION
 from raylm.errors import ConfigError, ModelError, ServingError
@@ -149,10 +150,21 @@ def test_a_base_for_whose_class_vllm_has_no_lora_is_refused(adapter_root: Path, 
     resolve_adapters(ServeArgs.model_validate({**given, "engine": {"model_impl": "transformers"}}))
 
 
+def test_a_base_whose_adapters_vllm_0_36_applies_only_in_part_is_refused(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "config.json").write_text(json.dumps({"model_type": "phi3", "architectures": ["Phi3ForCausalLM"]}))
+    monkeypatch.setattr("raylm.engines.versions.version", lambda _: "0.32.0")
+    check_vllm_lora_support(str(tmp_path), {})
+    monkeypatch.setattr("raylm.engines.versions.version", lambda _: "0.36.0")
+    with pytest.raises(ModelError, match="would ignore an adapter's attention weights in a Phi3ForCausalLM"):
+        check_vllm_lora_support(str(tmp_path), {"model_impl": "transformers"})
+
+
 @pytest.mark.needs_vllm
 def test_the_classes_without_lora_are_those_of_vllm() -> None:
     """Reads the source, because the import of these classes takes half a minute."""
-    from raylm.models.lora.files import _WITHOUT_LORA
+    from raylm.engines.lora_support import _WITHOUT_LORA
 
     spec = find_spec("vllm")
     assert spec is not None
