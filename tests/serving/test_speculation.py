@@ -31,7 +31,7 @@ SCHEMA = {
     "additionalProperties": False,
 }
 NGRAM = {"method": "ngram", "num_speculative_tokens": 4, "prompt_lookup_min": 1, "off_above": 12}
-SUFFIX = {"method": "suffix"}
+SUFFIX = {"method": "suffix", "off_above": None}
 RUNNING = 16
 """Requests that an engine of these tests runs at once: more than NGRAM speculates for."""
 
