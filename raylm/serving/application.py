@@ -11,6 +11,7 @@ from raylm.config.serving import ModelArgs, ServeArgs, ServeConfig
 from raylm.engines.vllm_engine import make_cpu_environment
 from raylm.serving.middleware.api_keys import KEY_VARIABLE
 from raylm.serving.plan import PlannedModel, ServePlan, compute_version, plan_server
+from raylm.serving.request_cost import MAX_ENTRIES
 from raylm.utils.log_level import LEVEL_VARIABLE, is_verbose
 
 if TYPE_CHECKING:
@@ -217,6 +218,7 @@ def make_replica_environment(args: ModelArgs, *, on_cpu: bool) -> dict[str, str]
         "VLLM_NO_USAGE_STATS": "1",
         "DO_NOT_TRACK": "1",
         "VLLM_MAX_N_SEQUENCES": "128",  # completions of one prompt, as in OpenAI's API; vLLM's default is 16384
+        "VLLM_MAX_COMPLETION_PROMPTS": str(MAX_ENTRIES),  # the default of 1024 also caps embeddings in vLLM 0.36
         "VLLM_MEDIA_URL_ALLOW_REDIRECTS": "0",  # an allowed host could redirect to any other
     }
     if on_cpu:

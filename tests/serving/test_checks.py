@@ -198,7 +198,7 @@ def test_a_replica_has_a_gpu_for_each_rank_of_its_engine(settings: dict[str, Any
 
 
 def test_several_replicas_do_not_bind_to_the_same_cores() -> None:
-    private = {"VLLM_NO_USAGE_STATS": "1", "DO_NOT_TRACK": "1"}
+    private = {"VLLM_NO_USAGE_STATS": "1", "DO_NOT_TRACK": "1", "VLLM_MAX_COMPLETION_PROMPTS": "2048"}
     private |= {"VLLM_MAX_N_SEQUENCES": "128", "VLLM_MEDIA_URL_ALLOW_REDIRECTS": "0"}
     assert make_replica_environment(ServeArgs(model="m"), on_cpu=False) == private
     several = make_replica_environment(ServeArgs(model="m", num_replicas=2, num_cpus=4), on_cpu=True)

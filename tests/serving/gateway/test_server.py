@@ -318,5 +318,5 @@ def test_embeddings_are_those_of_the_model_and_charged(server: Running, tokenize
     assert wait_until(charged, "the request is in the access log") == [("main", tokens, 0)]
     for model, route in (("small", "embeddings"), ("embed", "completions")):
         assert server.get(f"/v1/{route}", "POST", json={"model": model, "input": "x", "prompt": "x"}).status_code == 404
-    with pytest.raises(BadRequestError, match="input has 2049 entries"):
+    with pytest.raises(BadRequestError, match=r"input .*2049.* 2048"):
         create(model="embed", input=["hello"] * 2049)
