@@ -114,9 +114,7 @@ def make_speculative_config(
             _WHERE, f"{config.model} is a LoRA adapter, not a full model.", "Merge it: raylm adapter merge"
         )
     draft_config = read_config_json(draft)
-    if config.method in _BLOCK_METHODS and config.num_speculative_tokens is None:
-        config = config.replace({"num_speculative_tokens": _count_block_tokens(config.method, draft_config)})
-    settings = config.build_speculative_config(draft, use_gpu=use_gpu)
+    settings = _fit_to_block(config, draft_config).build_speculative_config(draft, use_gpu=use_gpu)
     if not target_config or not draft_config:  # Mistral's own format has no config.json
         return settings
     if config.method == "draft_model":
@@ -157,17 +155,18 @@ def _fit_to_arctic_inference(config: SpeculationConfig) -> SpeculationConfig:
     return config.replace({"off_above": None})
 
 
-def _count_block_tokens(method: str, head_config: Mapping[str, Any]) -> int | None:
-    """Returns how many tokens a DFlash or DSpark head was trained to propose at once, or None if it doesn't say.
+def _fit_to_block(config: SpeculationConfig, draft_config: Mapping[str, Any]) -> SpeculationConfig:
+    """Returns the config with as many tokens as a DFlash or DSpark head was trained to propose, unless the user set it.
 
     A block starts with the last accepted token, whose position proposes one too if `sample_from_anchor` is set.
     """
-    settings = {**head_config, **head_config.get("dflash_config", {})}
-    block_size = settings.get("block_size") or settings.get("dspark_block_size")
-    if not block_size:
-        return None
-    is_default = method == "dspark" and "speculators_config" not in settings
-    return block_size if settings.get("sample_from_anchor", is_default) else block_size - 1
+    head = {**draft_config, **draft_config.get("dflash_config", {})}
+    block_size = head.get("block_size") or head.get("dspark_block_size")
+    if config.method not in _BLOCK_METHODS or config.num_speculative_tokens or not block_size:
+        return config
+    anchors_by_default = config.method == "dspark" and "speculators_config" not in head
+    num_tokens = block_size if head.get("sample_from_anchor", anchors_by_default) else block_size - 1
+    return config.replace({"num_speculative_tokens": num_tokens})
 
 
 def _has_mtp_layers(model_config: Mapping[str, Any]) -> bool:

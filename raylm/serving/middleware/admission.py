@@ -62,10 +62,9 @@ class AdmissionSettings:
     @property
     def has_shared_limits(self) -> bool:
         """Whether a limit applies across requests, so that a single process has to see all of them to enforce it."""
-        limits = [self.limits.max_concurrent]
-        for owner in (self.limits, *self.keys):
-            limits += [owner.requests_per_minute, owner.tokens_per_minute]
-        return any(limits)
+        owners: list[LimitsConfig | ApiKey] = [self.limits, *self.keys]
+        has_rate_limit = any(owner.requests_per_minute or owner.tokens_per_minute for owner in owners)
+        return has_rate_limit or self.limits.max_concurrent is not None
 
     def with_fallback_key(self, key: ApiKey) -> "AdmissionSettings":
         """Returns the settings, with this key if they have no keys."""
