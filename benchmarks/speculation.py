@@ -170,7 +170,7 @@ def compare_turns(speculative: list[Turn], plain: list[Turn]) -> dict[str, objec
     counts = sum((turn.counts for turn in speculative), Counter[str]())
     if counts["draft_tokens_total"]:
         row["acceptance rate"] = counts["accepted_tokens_total"] / counts["draft_tokens_total"]
-        row["tokens per pass"] = 1 + counts["accepted_tokens_total"] / counts["drafts_total"]
+        row["mean acceptance length"] = 1 + counts["accepted_tokens_total"] / counts["drafts_total"]
     return row
 
 
