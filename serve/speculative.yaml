@@ -13,6 +13,6 @@ applications:
       max_model_len: 2048
       kv_cache_gib: 2 # on a CPU
       speculation:
-        method: draft_model # or ngram, without `model`, if answers repeat parts of the prompt
+        method: draft_model # or suffix, without `model`, for a fine-tune whose replies resemble each other
         model: HuggingFaceTB/SmolLM2-135M-Instruct # must have the same vocabulary
         num_speculative_tokens: 4 # at most: a busy CPU drafts fewer
