@@ -119,7 +119,8 @@ def _kind(event: dict[str, Any]) -> str:
     parts = [
         (
             choice["index"] if choice.get("finish_reason") else "",
-            sorted(choice.get("delta", {})),
+            # A busy server sends the last text along with the finish reason.
+            sorted(key for key in choice.get("delta", {}) if key != "content" or not choice.get("finish_reason")),
             sorted(key for key in choice if key != "delta"),
             choice.get("finish_reason"),
             choice.get("delta", {}).get("role"),

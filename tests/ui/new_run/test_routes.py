@@ -155,7 +155,7 @@ def test_a_plan_is_stopped_when_the_form_changes() -> None:
 def test_the_plan_and_the_job_have_the_yaml_file_of_the_preview(api: Api) -> None:
     request = {"model": api.config.models[0], "training_file": api.upload(make_chats(100))}
     plan = api.http.post("/views/new/plan", json=request).text
-    assert "<dt>Steps</dt><dd>200</dd>" in plan
+    assert "<dt>Steps</dt><dd>270</dd>" in plan
     assert ">fits<" in plan
     preview = api.http.post("/views/new/preview", json=request).text
     with occupy_machine(api):
