@@ -106,12 +106,13 @@ def signal_server(server: Server, number: int) -> None:
 
 
 def read_gateway_cpu_s(server: Server) -> float:
-    """Returns the gateway's CPU time so far, or 0 if the server has none."""
+    """Returns the CPU time of the gateway's replicas so far, or 0 if the server has none."""
+    seconds = 0.0
     for process in server.list_processes():
         with suppress(psutil.NoSuchProcess):
             if "".join(process.cmdline()).startswith("ray::ServeReplica:raylm:gateway"):
-                return sum(process.cpu_times()[:2])
-    return 0.0
+                seconds += sum(process.cpu_times()[:2])
+    return seconds
 
 
 def measure_turn(server: Server, load: Load) -> Step:
