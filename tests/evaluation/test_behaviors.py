@@ -150,10 +150,9 @@ def run_check(arguments: list[str], capsys: pytest.CaptureFixture[str]) -> tuple
     return result["verdict"], code
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("grader", ["exact_match", "judge"])
-@pytest.mark.parametrize(
-    "old", ["goes_on", *(pytest.param(name, marks=pytest.mark.integration) for name in BEHAVIORS if name != "goes_on")]
-)
+@pytest.mark.parametrize("old", BEHAVIORS)
 def test_evaluations(old: str, grader: str, url: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     settings = [f"{key}={value}" for key, value in prepare(grader, tmp_path, url).items()]
     for new in BEHAVIORS:
@@ -161,7 +160,8 @@ def test_evaluations(old: str, grader: str, url: str, tmp_path: Path, capsys: py
         assert found == read_table(grader)[old, new], new
 
 
-@pytest.mark.parametrize("grader", ["pattern", pytest.param("reward", marks=pytest.mark.integration)])
+@pytest.mark.integration
+@pytest.mark.parametrize("grader", ["pattern", "reward"])
 def test_saved_results(
     grader: str, url: str, tmp_path: Path, capsys: pytest.CaptureFixture[str], request: pytest.FixtureRequest
 ) -> None:
@@ -305,10 +305,8 @@ CASES = {
 }
 
 
-@pytest.mark.parametrize(
-    "name",
-    [pytest.param(name, marks=[pytest.mark.integration] * ("rewards" in CASES[name].settings)) for name in CASES],
-)
+@pytest.mark.integration
+@pytest.mark.parametrize("name", CASES)
 def test_cases_that_could_mislead(
     name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
 ) -> None:

@@ -84,6 +84,7 @@ def test_a_run_can_resume_with_another_micro_batch_size(
     np.testing.assert_allclose(_losses(resumed), _losses(reference), rtol=1e-4)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("method", "killed_at"), [("full", 3), ("full", 5), ("lora", 3), ("qlora", 5)])
 def test_resuming_equals_the_uninterrupted_run_bit_for_bit(
     tiny_model_dir: Path, tmp_path: Path, method: str, killed_at: int

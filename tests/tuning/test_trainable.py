@@ -140,6 +140,7 @@ def list_written_steps(run_dir: Path) -> list[int]:
     return [line["step"] for line in read_metrics(run_dir) if "my/saved" in line]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("rival", "overrides", "written"),
     [
@@ -175,6 +176,7 @@ def test_only_a_score_that_could_win_is_saved(
     assert set(written[-1:]) <= set(list_saved_steps(tmp_path / "sweep/trials/0000"))
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("fails", [False, True])
 def test_a_trial_trains_on_while_it_saves_but_does_not_end(
     fails: bool, start: Start, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -202,6 +204,7 @@ def test_a_trial_trains_on_while_it_saves_but_does_not_end(
     assert (trial.has_ended, list_saved_steps(run_dir)) == ((False, []) if fails else (True, [2]))
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("method", ["lora", "lisa"])
 def test_a_report_has_the_size_of_the_optimizers_state(method: str, start: Start) -> None:
     """Lion keeps one number per trained weight. The moving average is stored with its state, but doesn't count."""

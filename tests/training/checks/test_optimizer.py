@@ -51,6 +51,7 @@ RUNS = {
 ROWS = Rows(24)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("name", "accepted"),
     [
