@@ -40,10 +40,10 @@ from benchmarks.rate_trials import (
 from raylm.config.load import load_config
 from raylm.config.sweep import LEARNING_RATE_KEY, SweepConfig
 from raylm.config.trainer import LoraConfig
+from raylm.console.log_setup import set_up_logging
 from raylm.errors import RaylmError
 from raylm.evaluation.results import RowResult
 from raylm.evaluation.statistics import METRICS, Estimate, compare_paired, estimate_metric
-from raylm.runs.log_setup import set_up_logging
 from raylm.storage.locks import lock_file
 from raylm.tuning.sweep_dir import SweepDir
 from raylm.tuning.trial_configs import TrialConfigs

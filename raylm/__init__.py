@@ -8,8 +8,8 @@ import logging
 
 import lazy_loader
 
+from raylm.console.log_setup import set_up_logging
 from raylm.models.versions import turn_off_hub_kernels
-from raylm.runs.log_setup import set_up_logging
 from raylm.utils.log_level import is_verbose
 
 turn_off_hub_kernels()

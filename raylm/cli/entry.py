@@ -25,9 +25,9 @@ import raylm
 from raylm.cli import chat, data, evaluation, inference, runs, serving, training, ui, weights
 from raylm.cli.arguments import find_class, list_usual_settings, read_settings
 from raylm.cluster.launchers import check_launcher
+from raylm.console.error_reports import BUG, report_error
+from raylm.console.log_setup import set_up_command_logging
 from raylm.errors import ErrorReport, UsageError, suggest_name
-from raylm.runs.error_reports import BUG, report_error
-from raylm.runs.log_setup import set_up_command_logging
 from raylm.storage.urls import hide_arguments
 from raylm.utils.log_level import LEVEL_VARIABLE
 

@@ -6,8 +6,8 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
+from raylm.console.progress import show_phases
 from raylm.data.detection.resolve import SourceFile
-from raylm.runs.progress import show_phases
 from raylm.storage.filesystem import get_scheme, get_suffix
 from raylm.utils.display import ProgressLine, ShowProgress
 from raylm.utils.formatting import format_speed

@@ -18,6 +18,7 @@ from raylm.cluster.placement import GpuAddress
 from raylm.config.engine import count_engine_gpus, spans_nodes
 from raylm.config.objective import ObjectiveConfig
 from raylm.config.train import TrainConfig
+from raylm.console.worker_log import log_actor_to_events
 from raylm.data.files.readers import format_position
 from raylm.data.formats.reasoning import CompletionReader
 from raylm.data.templates.resolve import collect_end_token_ids, find_reasoning_markers
@@ -40,7 +41,6 @@ from raylm.rollouts.agents.protocol import SEED_BITS, AgentOutcome, Seeds
 from raylm.rollouts.agents.runner import AgentRunner
 from raylm.rollouts.agents.server import AgentServer, ConversationRecorder, RolloutSequence, start_agent_server
 from raylm.runs.events import Send
-from raylm.runs.worker_log import log_actor_to_events
 from raylm.utils.cores import count_cores
 from raylm.utils.seeds import derive_seed
 

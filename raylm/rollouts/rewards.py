@@ -26,6 +26,7 @@ from queue import SimpleQueue
 from typing import IO, TYPE_CHECKING, Any
 
 from raylm.config.rollout import RewardConfig, RolloutConfig
+from raylm.console.worker_log import log_actor_to_events
 from raylm.data.formats.reasoning import ReasoningMarkers
 from raylm.data.prompts import get_reward_columns
 from raylm.errors import RaylmError, first_line
@@ -33,7 +34,6 @@ from raylm.rollouts.agents.protocol import AgentOutcome
 from raylm.rollouts.groups import RolloutGroup, TrainerState, remove_reasoning, to_turns
 from raylm.rollouts.scores import Score, Status, add_scores, read_score
 from raylm.runs.events import Send
-from raylm.runs.worker_log import log_actor_to_events
 from raylm.user_code.imports import describe_error, load_function
 
 if TYPE_CHECKING:

@@ -1,0 +1,1 @@
+"""What a run stores, and how to find, lock and read it."""

@@ -5,7 +5,7 @@ import sys
 from collections.abc import Callable
 from typing import ParamSpec, TypeVar
 
-from raylm.runs.log_setup import set_up_logging
+from raylm.console.log_setup import set_up_logging
 from raylm.utils.display import warn_once
 from raylm.utils.silence import log_when_silent
 

@@ -15,8 +15,8 @@ from raylm.cluster.connection import connect_to_ray, is_on_cluster, would_start_
 from raylm.cluster.discovery import LOCAL, make_no_cluster_error
 from raylm.cluster.ray_internals import list_route_prefixes
 from raylm.config.serving import DEFAULT_APP_NAME, ServeConfig
+from raylm.console.progress import show_phases
 from raylm.errors import ClusterError, ServingError, join_names
-from raylm.runs.progress import show_phases
 from raylm.serving.application import GATEWAY_DEPLOYMENT, DeploymentOptions, build_application, make_surge_options
 from raylm.serving.locks import claim_application, hold_application_lock, hold_serve_lock
 from raylm.serving.other_applications import check_other_applications, describe_application

@@ -12,12 +12,12 @@ from typing import Any
 
 from raylm.cluster.connection import connect_to_ray, describe_connecting, uses_local_ray, would_start_ray
 from raylm.config.serving import DEFAULT_APP_NAME, ModelArgs, ServeConfig
+from raylm.console.progress import show_phases
 from raylm.engines.tool_parsers import lacks_chat_template
 from raylm.engines.vllm_engine import check_vllm
 from raylm.errors import ServingError, join_names
 from raylm.models.files.export_record import find_record
 from raylm.models.files.folder import has_score_head, read_config_json, resolve_model_folder
-from raylm.runs.progress import show_phases
 from raylm.serving.application import build_application, is_autoscaled
 from raylm.serving.checks import check_port
 from raylm.serving.engine_args import is_pooling

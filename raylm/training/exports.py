@@ -16,16 +16,16 @@ from raylm.cluster.node_calls import call_on_nodes, list_other_nodes
 from raylm.config.load import load_config
 from raylm.config.shared import ClusterConfig
 from raylm.config.trainer import ExportConfig
+from raylm.console.progress import watch_export
+from raylm.console.worker_log import WorkerLog, log_to_events
 from raylm.errors import ON_EVERY_NODE, RaylmError, join_names
 from raylm.exporting.checkpoint import ExportResult, read_export_source, warn_about_unsaved_best
 from raylm.exporting.save import check_output_folder
 from raylm.reports.run_report import update_run_report
 from raylm.runs.checkpoints.layout import read_meta
 from raylm.runs.events import Event, Message
-from raylm.runs.progress import watch_export
 from raylm.runs.resolve import find_exported_step, resolve_model
 from raylm.runs.run_dir import RunDir
-from raylm.runs.worker_log import WorkerLog, log_to_events
 from raylm.storage.absolute_paths import make_path_absolute
 from raylm.storage.filesystem import as_data_error
 from raylm.storage.probe import open_probe, use_probe

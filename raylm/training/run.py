@@ -10,11 +10,11 @@ from functools import partial
 from raylm.cluster.launchers import check_launcher
 from raylm.cluster.waiting import hold_gpu_node
 from raylm.config.train import TrainConfig
+from raylm.console.progress import watch_run
 from raylm.data.snapshots.objects import LoadedConfig
 from raylm.runs.control import stop_on_signals
 from raylm.runs.events import Activity, Phase, PhaseStart, append_event
 from raylm.runs.naming import claim_output
-from raylm.runs.progress import watch_run
 from raylm.runs.storage import keep_history_stored
 from raylm.runs.trackers.uploader import send_metrics
 from raylm.storage.urls import hide_secrets

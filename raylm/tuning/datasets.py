@@ -10,9 +10,9 @@ import numpy as np
 
 from raylm.config.metrics import TASK_SCORE
 from raylm.config.train import TrainConfig
+from raylm.console.progress import watch_run
 from raylm.errors import ConfigError
 from raylm.runs.events import EVENTS_FILE
-from raylm.runs.progress import watch_run
 from raylm.training.data.datasets import PreparedData, fingerprint_data, prepare_data
 from raylm.training.data.steps import choose_steps
 from raylm.training.resolve import ResolvedRun

@@ -14,11 +14,11 @@ from raylm.cluster.placement import Demand
 from raylm.cluster.ray_internals import has_pending_placement_group
 from raylm.cluster.waiting import ResourceWait, describe_wait
 from raylm.config.shared import ClusterConfig
+from raylm.console.progress import ProgressLines, RunProgress
 from raylm.errors import DataError, last_line
 from raylm.runs.attempts import read_attempts
 from raylm.runs.checkpoints.layout import find_newest_step
 from raylm.runs.control import STOP_FILE
-from raylm.runs.progress import ProgressLines, RunProgress
 from raylm.runs.run_dir import RunDir
 from raylm.runs.storage import upload_history
 from raylm.runs.trackers.uploader import Uploader, join_uploaders, start_uploaders

@@ -14,13 +14,13 @@ from typing import TYPE_CHECKING, Any
 from raylm.config.load import dump_yaml
 from raylm.config.sweep import LEARNING_RATE_KEY
 from raylm.config.train import TrainConfig
+from raylm.console.progress import watch_export
 from raylm.errors import CheckpointError, ConfigError, RaylmError
 from raylm.models.files.export_record import read_record
 from raylm.optim.registry import is_own_optimizer
 from raylm.runs.attempts import read_attempts
 from raylm.runs.best import BEST, follow_best, link_best
 from raylm.runs.checkpoints.layout import find_checkpoint, find_newest_step, list_checkpoints, remove_checkpoint
-from raylm.runs.progress import watch_export
 from raylm.runs.run_dir import RunDir
 from raylm.storage.files import write_atomically
 from raylm.storage.filesystem import get_scheme

@@ -19,11 +19,11 @@ from raylm.config.load import Overrides, load_config, to_yaml
 from raylm.config.search_space import flatten_overrides
 from raylm.config.shared import RunConfig
 from raylm.config.sweep import SweepConfig
+from raylm.console.progress import show_progress
 from raylm.data.snapshots.folders import SNAPSHOTS_FOLDER, count_needed_rows
 from raylm.data.snapshots.objects import DataObject, LoadedConfig, load_with_objects
 from raylm.errors import ConfigError, RaylmError, RunDirError, StorageError
 from raylm.runs.control import on_first_signal, warn_if_stop_is_short
-from raylm.runs.progress import show_progress
 from raylm.runs.run_dir import RunDir
 from raylm.storage.files import write_atomically
 from raylm.storage.filesystem import get_scheme, join_url

@@ -18,13 +18,13 @@ from pathlib import Path
 from ray.tune import Trainable
 
 from raylm.cluster.connection import WORKER_ENVIRONMENT, quiet_ray
+from raylm.console.worker_log import set_up_worker_logging
 from raylm.errors import ClusterError, DivergenceError, RaylmError, StorageError, TrainingError
 from raylm.runs.attempts import read_attempts
 from raylm.runs.checkpoints.layout import find_newest_step
 from raylm.runs.control import REQUESTED, STOP_FILE
 from raylm.runs.run_dir import MARKER, RunDir
 from raylm.runs.storage import keep_history_stored
-from raylm.runs.worker_log import set_up_worker_logging
 from raylm.storage.locks import lock_file
 from raylm.storage.remote_path import retry
 from raylm.trainer.job import Resources, WorkerResult

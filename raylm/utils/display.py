@@ -12,14 +12,14 @@ from typing import Any, ClassVar
 from raylm.utils.formatting import align_columns, format_duration, unwrap_labeled
 
 details = logging.getLogger("raylm.details")
-"""For messages that need no attention. During a run, they only go to its events.jsonl (runs/worker_log.py)."""
+"""For messages that need no attention. During a run, they only go to its events.jsonl (console/worker_log.py)."""
 _NOTEBOOK_LOGS: list[list[str]] = []
 """The log lines above each progress display that is still being updated in a notebook."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class ProgressLine:
-    """How far some work has come. A terminal draws it as a bar (runs/progress.py), and a log gets it as text.
+    """How far some work has come. A terminal draws it as a bar (console/progress.py), and a log gets it as text.
 
     Attributes:
         label: The work and its count, such as `step 3/8`.

@@ -1,4 +1,4 @@
-"""Reads RAYLM_LOG_LEVEL, which `--verbose` sets to debug. runs/log_setup.py applies it."""
+"""Reads RAYLM_LOG_LEVEL, which `--verbose` sets to debug. console/log_setup.py applies it."""
 
 import logging
 import os

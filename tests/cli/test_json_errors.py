@@ -10,8 +10,8 @@ from ray.exceptions import RayTaskError
 
 from raylm.cli import main
 from raylm.cli.entry import _build_parser
+from raylm.console.error_reports import report_error
 from raylm.errors import ConfigError, SettingFault
-from raylm.runs.error_reports import report_error
 from tests.cli.commands import iter_commands
 
 

@@ -21,7 +21,7 @@ LAYERS = [
     ("models",),
     ("data",),
     ("objectives", "runs", "engines"),
-    ("reports",),
+    ("reports", "console"),
     ("exporting",),
     ("inference", "rollouts", "serving"),
     ("evaluation",),

@@ -20,6 +20,7 @@ import raylm
 from raylm.config.load import dump_yaml
 from raylm.config.rollout import RolloutConfig
 from raylm.config.train import TrainConfig
+from raylm.console.worker_log import WorkerLog, log_actor_to_events
 from raylm.data.batching.reader import StepReader
 from raylm.data.prompts import NO_REWARDS, PromptOptions
 from raylm.data.streaming.window_reader import tokenize_all
@@ -49,7 +50,6 @@ from raylm.runs.events import (
 )
 from raylm.runs.metrics import list_run_metrics, read_metrics
 from raylm.runs.run_dir import RunDir
-from raylm.runs.worker_log import WorkerLog, log_actor_to_events
 from raylm.trainer.job import WorkerJob
 from raylm.trainer.main import train_worker
 from raylm.training.data.steps import choose_steps, plan_order

@@ -36,7 +36,7 @@ def test_progress_replaces_one_output_and_an_error_is_one_line(tmp_path: Path) -
     code = """
 import logging
 import threading
-from raylm.runs.progress import ProgressLines, show_progress
+from raylm.console.progress import ProgressLines, show_progress
 from raylm.utils.display import ProgressLine
 from raylm.sdk.calls import shows_log
 

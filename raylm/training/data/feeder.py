@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING
 from raylm.cluster.connection import quiet_ray, require_ray
 from raylm.cluster.node_calls import get_results, start_actor
 from raylm.config.train import TrainConfig
+from raylm.console.worker_log import log_actor_to_events
 from raylm.data.batching.reader import FetchWindow
 from raylm.data.batching.split import HeldOutRows
 from raylm.data.problems import DropReason
@@ -29,7 +30,6 @@ from raylm.data.tokenization.table import TokenTable
 from raylm.errors import DataError
 from raylm.runs.events import Message, Send
 from raylm.runs.run_dir import COUNTS_FILE, REJECTED_FILE, RunDir
-from raylm.runs.worker_log import log_actor_to_events
 from raylm.storage.files import write_atomically
 from raylm.trainer.data import WorkerData
 from raylm.trainer.job import WorkerJob

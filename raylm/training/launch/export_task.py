@@ -22,6 +22,7 @@ from raylm.cluster.placement import Demand, Node, Placement, can_grow, list_node
 from raylm.cluster.waiting import request_node
 from raylm.config.shared import ClusterConfig
 from raylm.config.train import TrainConfig
+from raylm.console.worker_log import log_to_events
 from raylm.errors import ClusterError, HostMemoryError, RaylmError
 from raylm.runs.checkpoints.layout import format_export_command, read_meta
 from raylm.runs.control import REQUESTED
@@ -30,7 +31,6 @@ from raylm.runs.metrics import METRICS_FILE
 from raylm.runs.outputs import check_uploads, is_occupied, stage_output
 from raylm.runs.run_dir import RunDir
 from raylm.runs.storage import open_existing_run, upload_history
-from raylm.runs.worker_log import log_to_events
 from raylm.storage.remote_path import AnyPath, retry, to_location
 from raylm.trainer.channel import open_channel
 from raylm.trainer.job import WorkerJob, WorkerResult

@@ -9,7 +9,7 @@ from raylm.cluster.discovery import LOCAL
 from raylm.cluster.nodes import find_nodes
 from raylm.cluster.ray_internals import is_node_draining
 from raylm.config.train import TrainConfig
-from raylm.runs.worker_log import log_to_events
+from raylm.console.worker_log import log_to_events
 from raylm.trainer.channel import Channel
 from raylm.trainer.data import WorkerData
 from raylm.trainer.job import THIS_PROCESS, Launcher, WorkerJob, WorkerResult

@@ -22,11 +22,11 @@ from raylm.cluster.ray_internals import (
 )
 from raylm.cluster.waiting import ResourceWait, describe_wait, has_room
 from raylm.config.train import TrainConfig
+from raylm.console.worker_log import log_to_events
 from raylm.errors import ClusterError, RunDirError, TrainingError
 from raylm.runs.checkpoints.layout import find_newest_checkpoint, find_newest_step
 from raylm.runs.events import Message, Phase, PhaseStart
 from raylm.runs.run_dir import RunDir
-from raylm.runs.worker_log import log_to_events
 from raylm.storage.remote_path import AnyPath, retry
 from raylm.trainer.channel import Channel, open_channel
 from raylm.trainer.job import Launcher, Resources, WorkerJob, WorkerResult

@@ -14,6 +14,7 @@ from contextlib import ExitStack, closing, suppress
 from raylm.cluster.connection import connect_to_ray
 from raylm.cluster.hardware import find_hardware
 from raylm.config.inference import ChatConfig, InferenceConfig
+from raylm.console.error_reports import BUG, report_error
 from raylm.data.prompts import parse_chat_messages
 from raylm.errors import DataError, ModelError, RaylmError
 from raylm.inference.backends.codec import read_generation_defaults
@@ -23,7 +24,6 @@ from raylm.inference.fit import can_load_together
 from raylm.inference.launch import open_engine
 from raylm.inference.plan import EnginePlan, GenerationLoad, plan_engines
 from raylm.models.files.folder import derive_model_name
-from raylm.runs.error_reports import BUG, report_error
 from raylm.ui.commands.spec import CommandReport, CommandSpec, LoadedChat, ReplyRequest
 
 logger = logging.getLogger(__name__)

@@ -16,9 +16,9 @@ from pathlib import Path
 from raylm.cluster.discovery import ADDRESS_VARIABLE, LOCAL
 from raylm.cluster.local_ray import count_usable_gpus
 from raylm.config.evaluation import EvaluateConfig
+from raylm.console.error_reports import BUG, report_error
+from raylm.console.log_setup import set_up_command_logging
 from raylm.errors import ClusterError
-from raylm.runs.error_reports import BUG, report_error
-from raylm.runs.log_setup import set_up_command_logging
 from raylm.runs.run_dir import MARKER
 from raylm.serving.processes import clean_up_processes, kill_group_at_exit
 from raylm.storage.locks import is_locked, lock_file

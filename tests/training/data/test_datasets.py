@@ -12,12 +12,12 @@ import pytest
 from raylm.cli.entry import main
 from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
+from raylm.console.progress import RunProgress
 from raylm.data.batching.reader import StepReader
 from raylm.data.streaming.piece_tokenizer import PieceTokenizer
 from raylm.data.streaming.window_reader import WindowReader
 from raylm.data.tokenization.table import gather_sequences
 from raylm.errors import DataError
-from raylm.runs.progress import RunProgress
 from raylm.runs.run_dir import HELD_OUT_FILE, REJECTED_EVAL_FILE, REJECTED_FILE, RunDir
 from raylm.storage.cache import Cache
 from raylm.training.data.datasets import (

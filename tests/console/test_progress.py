@@ -9,6 +9,8 @@ from typing import Any
 
 import pytest
 
+from raylm.console.progress import ProgressLines, RunProgress, show_phases, show_progress, watch_run
+from raylm.console.worker_log import WorkerLog, log_to_events
 from raylm.runs.events import (
     ExportProgress,
     Message,
@@ -21,9 +23,7 @@ from raylm.runs.events import (
     read_events,
 )
 from raylm.runs.metrics import read_metrics, read_metrics_dataframe
-from raylm.runs.progress import ProgressLines, RunProgress, show_phases, show_progress, watch_run
 from raylm.runs.run_dir import RunDir
-from raylm.runs.worker_log import WorkerLog, log_to_events
 from raylm.training.supervisor import RunSupervisor
 from raylm.utils.activity import report_activity, track
 from raylm.utils.display import ProgressLine, details
@@ -36,8 +36,8 @@ STEP = {"train/loss": 1.8734, "train/step_s": 2.0}
 @pytest.fixture
 def instant(monkeypatch: pytest.MonkeyPatch) -> None:
     """No time passes within a block, so progress is only shown at its end."""
-    monkeypatch.setattr("raylm.runs.progress.POLL_S", 600)
-    monkeypatch.setattr("raylm.runs.progress.time", SimpleNamespace(monotonic=lambda: 1.0))
+    monkeypatch.setattr("raylm.console.progress.POLL_S", 600)
+    monkeypatch.setattr("raylm.console.progress.time", SimpleNamespace(monotonic=lambda: 1.0))
     monkeypatch.setenv("NO_COLOR", "1")  # leaves out the unfinished part of a bar
 
 
@@ -74,7 +74,7 @@ def test_a_narrow_terminal_cuts_off_the_details_and_reads_no_markup(monkeypatch:
 def test_after_the_last_step_the_line_names_the_phase_and_then_the_model(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    caplog.set_level(logging.INFO, "raylm.runs.progress")
+    caplog.set_level(logging.INFO, "raylm.console.progress")
     with (tmp_path / "out.txt").open("w") as stream, watch_run(tmp_path, stream):
         start_training(tmp_path, step=0, num_steps=4)
         write_lines(tmp_path / "metrics.jsonl", {"step": 4, **STEP})
@@ -99,7 +99,7 @@ def test_after_the_last_step_the_line_names_the_phase_and_then_the_model(
 def test_each_tenth_of_a_run_leaves_a_line_with_its_mean_loss(
     first_step: int, interval: int, expected: list[tuple[int, float]], tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    caplog.set_level(logging.INFO, "raylm.runs.progress")
+    caplog.set_level(logging.INFO, "raylm.console.progress")
     with watch_run(tmp_path, Terminal()):
         start_training(tmp_path, step=first_step, num_steps=40)
         steps = range(interval, 41, interval)
@@ -134,7 +134,7 @@ def test_the_export_has_a_progress_bar(tmp_path: Path) -> None:
 def test_a_log_gets_evaluations_as_they_come_and_the_last_step(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    caplog.set_level(logging.INFO, "raylm.runs.progress")
+    caplog.set_level(logging.INFO, "raylm.console.progress")
     append_event(tmp_path, PhaseStart("an older run"))
     with (tmp_path / "out.txt").open("w") as stream, watch_run(tmp_path, stream):
         start_training(tmp_path, step=0, num_steps=4)
@@ -153,7 +153,7 @@ def test_a_log_gets_evaluations_as_they_come_and_the_last_step(
 
 @pytest.mark.usefixtures("instant")
 def test_a_log_has_rewards_and_lost_workers(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    caplog.set_level(logging.INFO, "raylm.runs.progress")
+    caplog.set_level(logging.INFO, "raylm.console.progress")
     with (tmp_path / "out.txt").open("w") as stream, watch_run(tmp_path, stream):
         start_training(tmp_path, step=0, num_steps=4)
         append_event(tmp_path, PhaseStart(Phase.RESTARTING_WORKERS))
@@ -168,7 +168,7 @@ def test_a_log_has_rewards_and_lost_workers(tmp_path: Path, caplog: pytest.LogCa
 
 
 def test_a_log_has_a_line_for_each_phase(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    caplog.set_level(logging.INFO, "raylm.runs.progress")
+    caplog.set_level(logging.INFO, "raylm.console.progress")
     with (tmp_path / "out.txt").open("w") as stream, watch_run(tmp_path, stream):
         for phase in ("starting Ray", "loading the model"):
             append_event(tmp_path, PhaseStart(phase))
@@ -180,7 +180,7 @@ def test_a_log_has_a_line_for_each_phase(tmp_path: Path, caplog: pytest.LogCaptu
 
 @pytest.mark.usefixtures("instant")
 def test_the_current_phase_has_the_time_since_the_first_one(caplog: pytest.LogCaptureFixture) -> None:
-    caplog.set_level(logging.INFO, "raylm.runs.progress")
+    caplog.set_level(logging.INFO, "raylm.console.progress")
     with show_phases("connecting to the cluster") as begin:
         begin("support: ready")
     assert caplog.messages == ["support: ready  0:00 elapsed"]
@@ -188,7 +188,7 @@ def test_the_current_phase_has_the_time_since_the_first_one(caplog: pytest.LogCa
 
 @pytest.mark.usefixtures("instant")
 def test_an_activity_replaces_the_progress_until_it_ends(caplog: pytest.LogCaptureFixture) -> None:
-    caplog.set_level(logging.INFO, "raylm.runs.progress")
+    caplog.set_level(logging.INFO, "raylm.console.progress")
     for activities in (["loading 5%"], ["loading 5%", ""]):
         with show_phases("scoring") as show:
             show(ProgressLine("scoring 1/2 rows", done_ratio=0.5, remaining_s=3))
@@ -198,7 +198,7 @@ def test_an_activity_replaces_the_progress_until_it_ends(caplog: pytest.LogCaptu
 
 
 def test_the_last_lines_are_not_logged_twice(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    caplog.set_level(logging.INFO, "raylm.runs.progress")
+    caplog.set_level(logging.INFO, "raylm.console.progress")
     with (
         (tmp_path / "out.txt").open("w") as stream,
         show_progress(
@@ -213,7 +213,7 @@ def test_the_last_lines_are_not_logged_twice(tmp_path: Path, caplog: pytest.LogC
 @pytest.mark.usefixtures("instant")
 def test_a_resumed_run_shows_its_own_steps_only(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     """metrics.jsonl is written again, with the lines of earlier sessions."""
-    caplog.set_level(logging.INFO, "raylm.runs.progress")
+    caplog.set_level(logging.INFO, "raylm.console.progress")
     with (tmp_path / "out.txt").open("w") as stream, watch_run(tmp_path, stream):
         start_training(tmp_path, step=4, num_steps=6)
         former = [{"step": 4, **STEP}, {"step": 4, "eval/loss": 1.5, "eval/perplexity": 4.5}]
@@ -274,7 +274,7 @@ def test_an_activity_is_shown_until_it_ends_and_leaves_no_history(tmp_path: Path
 
 
 def test_a_slow_first_step_is_logged_once_and_has_a_speed(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    caplog.set_level(logging.INFO, "raylm.runs.progress")
+    caplog.set_level(logging.INFO, "raylm.console.progress")
     progress = RunProgress(tmp_path)
     start_training(tmp_path, step=0, num_steps=2)
     write_lines(tmp_path / "metrics.jsonl", {"step": 1, **STEP, "train/tokens_per_second": 0.333})

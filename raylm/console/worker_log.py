@@ -1,7 +1,7 @@
 """Forwards logs from training workers and their actors to events.jsonl and the driver's console.
 
 Ray can forward all process output, but it's mostly noise and wouldn't be saved with the run. Instead, log records
-become events, which the driver already reads (runs/progress.py).
+become events, which the driver already reads (console/progress.py).
 """
 
 import logging
@@ -104,7 +104,7 @@ class _EventsHandler(InternalHandler):
 
     def emit(self, record: logging.LogRecord) -> None:
         is_warning = record.levelno >= logging.WARNING
-        is_info = self._rank == 0 and record.name.startswith("raylm.") and record.name != "raylm.runs.progress"
+        is_info = self._rank == 0 and record.name.startswith("raylm.") and record.name != "raylm.console.progress"
         if record.name == logger.name or not (is_warning or is_info):
             return
         with suppress(OSError, TypeError, ValueError):  # a full disk, or arguments that do not fit the message

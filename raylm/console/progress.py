@@ -18,6 +18,7 @@ from statistics import fmean
 from typing import TYPE_CHECKING, Any, NamedTuple, TextIO
 
 from raylm.config.metrics import REWARD_SOURCE_METRIC
+from raylm.console.worker_log import WorkerLog
 from raylm.runs.events import (
     EVENTS_FILE,
     Activity,
@@ -32,7 +33,6 @@ from raylm.runs.events import (
 )
 from raylm.runs.metrics import METRICS_FILE, JsonLine, JsonlTail
 from raylm.runs.run_dir import RunDir
-from raylm.runs.worker_log import WorkerLog
 from raylm.utils.activity import listen_to_activity
 from raylm.utils.display import ProgressLine, draw_in_notebook, is_notebook, shorten_paths
 from raylm.utils.formatting import format_duration, format_speed
