@@ -154,8 +154,9 @@ def _sweep(options: Namespace) -> int:
 
 def _print_outline(source: str | None, overrides: list[str], *, as_json: bool) -> None:
     from raylm.config.sweep import SweepConfig
+    from raylm.tuning.sweep_file import read_if_stored
 
-    config = load_config(SweepConfig, source, overrides)
+    config = load_config(SweepConfig, read_if_stored(source), overrides)
     from raylm.tuning.run import outline_sweep
     from raylm.tuning.space import format_settings
 

@@ -202,6 +202,8 @@ class BaseConfig(BaseModel):
         validate_default=True,
         allow_inf_nan=False,
     )
+    KIND: ClassVar[str] = ""
+    """The name of a command's settings in the table of changes (stored/changes.py)."""
     ARGUMENT: ClassVar[str] = "model"
     """The setting that a command also takes by position."""
     MAIN_SETTING: ClassVar[str | None] = None

@@ -65,6 +65,7 @@ class BatchSamplingConfig(SamplingConfig):
 class InferenceConfig(ActorPlacementConfig):
     """Which model to run, and where."""
 
+    KIND = "inference settings"
     SHORT_NAMES = {name: key for name, key in ENGINE_NAMES.items() if name != "trust_remote_code"}
 
     model: Location = Field(min_length=1)

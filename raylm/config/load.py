@@ -1,5 +1,6 @@
 """Loads YAML files, command-line settings and Python keywords into configuration sections."""
 
+import logging
 import os
 import re
 from collections.abc import Mapping, Sequence
@@ -22,6 +23,7 @@ from raylm.config.base import (
     convert_path,
     map_texts,
     map_values,
+    read_resume,
     takes_list,
     wrap_single_item,
 )
@@ -36,8 +38,14 @@ from raylm.config.names import (
     suggest_setting,
 )
 from raylm.errors import ConfigError, SettingFault, join_names
+from raylm.storage.filesystem import get_scheme
 from raylm.storage.urls import hide_secrets, to_local_path
+from raylm.stored.reader import update_names
 
+logger = logging.getLogger(__name__)
+
+RUN_MARKER = ".raylm-run"
+"""File that marks a folder as a run directory."""
 Overrides = Sequence[str] | Mapping[str, Any]
 DATA_FILE = re.compile(r"\.(jsonl?|csv|tsv|ndjson|parquet|arrow|xls[xm]?|txt|md)(\.(gz|zst|bz2))?$")
 _COMMA_LIST = re.compile(r"[\w./-]+(, ?[\w./-]+)+")
@@ -74,6 +82,7 @@ def load_config(
         where = os.fspath(source)
         settings = read_yaml(to_local_path(where))
         refuse_cluster_file(settings, where)
+        update_setting_names(config_class, settings, where)
     elif isinstance(source, str | os.PathLike):
         overrides = (_name_first_argument(config_class, os.fspath(source), overrides), *overrides)
     elif isinstance(source, BaseModel):
@@ -98,11 +107,23 @@ def load_config(
         _merge(tree, changes, config_class)
     if has_deepspeed:
         _merge(tree, derive_deepspeed_settings(tree), config_class)
+    if is_yaml_file(source):
+        _follow_moved_run(tree, settings, to_local_path(where))
     try:
         return config_class.model_validate(tree, context=STORED if is_stored else None)
     except ValidationError as error:
         remedy = _suggest_resuming(source, tree)
         raise _explain(where, error.errors(), config_class, tree, remedy) from None
+
+
+def update_setting_names(config_class: type[BaseConfig], settings: Mapping[str, Any], where: str) -> None:
+    """Edits a file's settings to have today's names (stored/changes.py)."""
+    trees = [(config_class.KIND, settings)]
+    if config_class.PASSES_ON:
+        trees += [(config_class.PASSES_ON[1].KIND, tree) for tree in (settings, *settings.values())]
+    for kind, tree in trees:
+        for key in update_names(kind, tree):
+            logger.warning("%s: %s no longer exists, so it's ignored. See the changelog.", where, key)
 
 
 def replace_overrides(config_class: type[BaseConfig], overrides: Sequence[str], changes: Sequence[str]) -> list[str]:
@@ -211,6 +232,17 @@ def _suggest_resuming(source: object, tree: Mapping[str, Any]) -> str:
         return ""
     file = Path(source, "config.yaml")
     return f"To continue this run instead, pass {file} with resume=auto." if file.is_file() else ""
+
+
+def _follow_moved_run(tree: dict[str, Any], settings: Mapping[str, Any], file: Path) -> None:
+    """Makes a run's own config.yaml with `resume=auto` mean that run, even if its folder was moved or copied."""
+    run = tree.get("run")
+    resumes = read_resume(_get_nested(tree, "training.resume")) == "auto"
+    if not (resumes and isinstance(run, dict) and file.name == "config.yaml" and file.with_name(RUN_MARKER).is_file()):
+        return
+    is_overridden = any(run.get(name) != _get_nested(settings, f"run.{name}") for name in ("output", "storage_path"))
+    if not (is_overridden or get_scheme(run.get("storage_path") or "")):
+        run["output"] = os.path.abspath(file.parent)
 
 
 def _refuse_duplicates(config_class: type[BaseConfig], settings: Mapping[str, Any], where: str) -> None:

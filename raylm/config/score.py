@@ -17,6 +17,7 @@ class ScoreConfig(ActorPlacementConfig):
         config = raylm.ScoreConfig(model="runs/reward", data=data, output="scores.jsonl")
     """
 
+    KIND = "inference settings"
     HINTS = {"limit": "Did you mean max_rows?", "resume": "Remove it: running the same command again resumes."}
 
     model: Annotated[Location, Mark.MODEL] = Field(min_length=1)

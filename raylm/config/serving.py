@@ -204,6 +204,8 @@ class ServeArgs(ModelArgs):
     Set either `model` or `models`. With `models`, the other keys of a model are defaults for all of them.
     """
 
+    KIND = "serving settings"
+
     models: list[ModelArgs] = []
     """Several models behind one URL, each with its own engine."""
     gateway: Literal["auto", "always"] = "auto"

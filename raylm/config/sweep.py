@@ -205,6 +205,7 @@ class SweepConfig(BaseConfig):
         config = raylm.SweepConfig(base="run.yaml", space={"lora.rank": (ranks,)}, budget=raylm.BudgetConfig(trials=2))
     """
 
+    KIND = "sweep"
     PASSES_ON = ("set", TrainConfig)
 
     base: LocalPath | Annotated[dict[str, Any], AfterValidator(name_objects)] = {}

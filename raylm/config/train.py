@@ -38,6 +38,7 @@ class TrainConfig(BaseConfig):
         config = raylm.TrainConfig(model=model, data=data, training=raylm.TrainerConfig(method="lora"))
     """
 
+    KIND = "settings"
     SHORT_NAMES = {
         "max_rows": "data.max_rows",
         "cluster_address": "cluster.address",
@@ -310,6 +311,13 @@ class TrainConfig(BaseConfig):
     def method(self) -> MethodSpec:
         """Properties of `training.method`."""
         return METHODS[self.training.method]
+
+    @property
+    def used_sections(self) -> list[str]:
+        """The optional sections that the method and the strategy use."""
+        uses = {"lora": self.method.adapter, "lisa": self.method.rotates_blocks}
+        uses |= {name: self.training.strategy == name for name in ("fsdp", "deepspeed")}
+        return [name for name, is_used in uses.items() if is_used]
 
     @property
     def max_seq_len(self) -> int:

@@ -24,6 +24,7 @@ class UiConfig(BaseConfig):
         config = raylm.UiConfig(folder="runs", read_only=True)
     """
 
+    KIND = "ui settings"
     ARGUMENT = "folder"
 
     folder: AbsolutePath = Field(default="runs", validate_default=True)

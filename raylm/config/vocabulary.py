@@ -16,6 +16,8 @@ class VocabularyConfig(BaseConfig):
         config = raylm.VocabularyConfig(model="openai-community/gpt2", tokens=("raylm",), output="extended")
     """
 
+    KIND = "vocabulary settings"
+
     model: Annotated[Location, Mark.MODEL] = Field(min_length=1)
     """Model to extend: Hub ID, folder or run."""
     output: Location = Field(min_length=1)

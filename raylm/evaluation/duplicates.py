@@ -8,8 +8,6 @@ A run's near duplicates are stored next to its results, so `--compare` needs nei
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 
-from pydantic import TypeAdapter, ValidationError
-
 from raylm.config.evaluation import EvaluateConfig
 from raylm.data.duplicates.search import DuplicateExample, NearDuplicates
 from raylm.evaluation.jobs import Job
@@ -20,6 +18,7 @@ from raylm.evaluation.training_rows import convert_questions, convert_rows, sear
 from raylm.models.resolved import Ancestor
 from raylm.storage.filesystem import format_path
 from raylm.storage.remote_path import AnyPath, retry, write_file
+from raylm.stored.reader import Stored
 
 DUPLICATES_FILE = "near-duplicates.json"
 WITHOUT_DUPLICATES = " without near duplicates"
@@ -74,7 +73,7 @@ class DuplicateReport:
 
 _Stored = dict[str, list[tuple[str, NearDuplicates]]]
 """Task -> the location and the result of each of the model's ancestors, its own run first."""
-_JSON = TypeAdapter(_Stored)
+_DUPLICATES = Stored("near duplicates", _Stored)
 
 
 def store_near_duplicates(
@@ -92,7 +91,7 @@ def store_near_duplicates(
     searches = [(format_path(run.location), search_training_rows(run, pending, config.cluster_address)) for run in runs]
     for name in pending:
         stored[name] = [(location, found[name]) for location, found in searches]
-    retry(write_file, folder / DUPLICATES_FILE, _JSON.dump_json(stored))
+    retry(write_file, folder / DUPLICATES_FILE, _DUPLICATES.adapter.dump_json(stored))
 
 
 def read_near_duplicates(folders: Mapping[str, AnyPath], models: Mapping[str, Results]) -> DuplicatesByTask:
@@ -139,6 +138,6 @@ def summarize_without_duplicates(
 
 def _read_stored(folder: AnyPath) -> _Stored:
     try:
-        return _JSON.validate_json((folder / DUPLICATES_FILE).read_bytes())
-    except (FileNotFoundError, ValidationError):
+        return _DUPLICATES.read(folder / DUPLICATES_FILE)
+    except (FileNotFoundError, ValueError):
         return {}

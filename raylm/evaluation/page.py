@@ -7,8 +7,6 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from types import MappingProxyType
 
-from pydantic import TypeAdapter, ValidationError
-
 from raylm.config.evaluation import EvaluateConfig
 from raylm.data.duplicates.search import DuplicateExample
 from raylm.errors import DataError
@@ -25,6 +23,7 @@ from raylm.runs.outputs import stage_output
 from raylm.runs.run_dir import HELD_OUT_FILE
 from raylm.storage.files import write_atomically
 from raylm.storage.remote_path import AnyPath, parse_path, to_location
+from raylm.stored.reader import Stored
 
 logger = logging.getLogger(__name__)
 
@@ -53,7 +52,7 @@ class EvaluationReport:
     near_duplicates: dict[str, list[DuplicateExample]] = field(default_factory=dict)
 
 
-_JSON = TypeAdapter(EvaluationReport)
+_REPORT = Stored("evaluation report", EvaluationReport)
 
 
 def write_evaluation_report(
@@ -76,7 +75,7 @@ def write_evaluation_report(
     folder = output / name_folder(f"report-{'-vs-'.join(reversed(report.models))}", report)
     with stage_output(folder, may_exist=True) as staged:
         staged.mkdir(exist_ok=True)
-        write_atomically(staged / REPORT_DATA_FILE, _JSON.dump_json(report))
+        write_atomically(staged / REPORT_DATA_FILE, _REPORT.adapter.dump_json(report))
         page = write_report(staged, f"Evaluation of {report.models[-1]}", render(TEMPLATE, report=report))
     return folder / page.name
 
@@ -84,8 +83,8 @@ def write_evaluation_report(
 def read_evaluation_report(folder: Path) -> EvaluationReport:
     """Reads the evaluation report in a folder. Raises DataError if it's missing, unreadable or invalid."""
     try:
-        return _JSON.validate_json((folder / REPORT_DATA_FILE).read_bytes())
-    except (OSError, ValidationError):
+        return _REPORT.read(folder / REPORT_DATA_FILE)
+    except (OSError, ValueError):
         raise DataError(str(folder), "has no `raylm evaluate` report.", "Run the evaluation again.") from None
 
 

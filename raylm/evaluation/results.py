@@ -5,11 +5,13 @@ import math
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import TypedDict
+
+from typing_extensions import TypedDict  # pydantic needs this one before Python 3.12
 
 from raylm.errors import DataError
 from raylm.storage.files import write_atomically
 from raylm.storage.remote_path import AnyPath, parse_path, to_location
+from raylm.stored.reader import Stored
 from raylm.utils.keys import compute_key
 
 
@@ -57,6 +59,7 @@ class RowResult(TypedDict, total=False):
     split_at_bytes: list[int]
 
 
+_ROW = Stored("evaluation row", RowResult)
 Results = Mapping[str, Sequence[RowResult]]
 """Task -> the result of each row."""
 ANSWERED = "-answers"
@@ -118,10 +121,10 @@ def _read_lines(file: AnyPath) -> list[RowResult]:
         raise DataError(str(file), "is damaged: its last line is incomplete.", "Run the same `raylm evaluate` again.")
     for number, text in enumerate(texts, 1):
         try:
-            line = json.loads(text)
+            line = _ROW.parse(json.loads(text))
             if "error" not in line and not line.keys() & {"correct", "nats", "reward", "chrf", "wins"}:
                 raise ValueError
-            if not all(math.isfinite(line.get(key, 0)) for key in ("nats", "reward", "margin")):
+            if not all(map(math.isfinite, (line.get("nats", 0), line.get("reward", 0), line.get("margin", 0)))):
                 line = {"id": line["id"], "error": "its score is NaN or infinite.", "error_kind": "not finite"}
             lines.append(line)
         except (ValueError, AttributeError, TypeError):

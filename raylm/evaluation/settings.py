@@ -44,7 +44,7 @@ def add_run_defaults(config: EvaluateConfig, plan: EnginePlan) -> EvaluateConfig
     run = None
     if plan.model and plan.model.run and (plan.record.is_online or not config.data):  # for its files and rewards
         with open_existing_run(plan.model.run, [CONFIG_FILE]) as run_dir:
-            run = run_dir.read_config()
+            run = run_dir.read_evaluation_settings()
             if not config.data:
                 check_locations(run_dir.store, run.model, run.data.eval, named=config)
     if run and run.objective.is_online:
@@ -90,7 +90,7 @@ def mark_choosing_rows(config: EvaluateConfig, model: ResolvedModel | None, resu
     names = set()
     if model and model.run and config.data:
         with suppress(RaylmError), open_existing_run(model.run, [CONFIG_FILE]) as run_dir:  # it's only a note
-            run = run_dir.read_config()
+            run = run_dir.read_evaluation_settings()
             if run.exports_best:  # as a sweep's trials do
                 paths = {make_path_absolute(source.path) for source in run.data.eval}
                 names = {source.metric_name for source in config.data if make_path_absolute(source.path) in paths}

@@ -95,7 +95,7 @@ def search_training_rows(
 
 def _search_run(run: RunDir, tasks: Mapping[str, EvaluatedRows], address: str | None) -> dict[str, NearDuplicates]:
     stages = _list_complete_stages(run)
-    config = run.find_snapshots(stages[-1].attempt.load_config())
+    config = run.read_settings()
     check_locations(run.store, config.model, config.data.train)
     model = TokenizerSource(config.model.path, config.model.path, config.model.revision)
     use = Use.PROMPTS if config.objective.is_online else Use.EXAMPLES
@@ -112,7 +112,7 @@ def _search_run(run: RunDir, tasks: Mapping[str, EvaluatedRows], address: str | 
             if not texts.pieces:
                 raise RunDirError(str(run.store), "has no record of its rows.")
         elif config.data.eval_ratio:
-            sources = run.read_config().data.eval
+            sources = run.read_evaluation_settings().data.eval
             check_locations(run.store, sources)
             held_out = open_dataset(sources, Use.TASK, "the run's held-out rows").files
             texts.exclude(convert_rows(read_source_rows(held_out, None), held_out, config.data.role_map).rows)

@@ -18,7 +18,6 @@ import torch
 from torch import Tensor, nn
 
 from raylm.cluster.ray_jobs import exclude_from_uploads
-from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.data.templates.resolve import AUTO, find_end_tokens, load_chat_template
 from raylm.errors import CheckpointError, ModelError
@@ -42,7 +41,7 @@ from raylm.models.tokenizer import load_tokenizer
 from raylm.models.vision import write_image_options
 from raylm.objectives.module import LossModule
 from raylm.reports.model_card import write_model_card
-from raylm.runs.attempts import find_first_comparable_step, pin_defaults
+from raylm.runs.attempts import find_first_comparable_step
 from raylm.runs.checkpoints.averages import WEIGHT_KINDS, read_trained_weight
 from raylm.runs.checkpoints.layout import (
     CheckpointMeta,
@@ -59,7 +58,7 @@ from raylm.runs.checkpoints.state import State, check_weight_shapes
 from raylm.runs.events import ExportProgress, Send, read_start_time
 from raylm.runs.fingerprint import fingerprint_export_inputs
 from raylm.runs.metrics import read_metrics
-from raylm.runs.run_dir import CONFIG_FILE, RunDir, check_run_format, dump_stored_settings
+from raylm.runs.run_dir import RunDir, dump_used_settings
 from raylm.runs.storage import store_model
 from raylm.runs.untrusted import check_locations, replace_model_trust
 from raylm.storage.locks import work_folder
@@ -146,13 +145,10 @@ def read_export_source(
     Raises:
         RaylmError: There is no such checkpoint, or the model needs code or storage that the caller doesn't trust.
     """
-    check_run_format(run.store)
-    config = run.find_snapshots(load_config(TrainConfig, run.path / CONFIG_FILE, is_stored=True))
+    config = run.read_settings()
     check_locations(run.store, config.model, config.lora, named=named)
     checkpoint = select_checkpoint(config, run) if step is None else None
     checkpoint = checkpoint or find_checkpoint(run.checkpoints, "last" if step is None else step)
-    if attempts := read_meta(checkpoint).attempts:
-        config = pin_defaults(config, attempts[-1])
     return replace_model_trust(config, run, "export", trust_remote_code=trust_remote_code), checkpoint
 
 
@@ -261,7 +257,7 @@ def _check_unchanged(config: TrainConfig, model: nn.Module, checkpoint: AnyPath,
     inputs = fingerprint_export_inputs(config, with_weights=has_base_weights)
     for attempt in meta.attempts[-1:]:
         # Inputs that the export doesn't read count as unchanged, wherever they are now.
-        if changes := attempt.compare(dump_stored_settings(config), {**attempt.fingerprint, **inputs}):
+        if changes := attempt.compare(dump_used_settings(config), {**attempt.fingerprint, **inputs}):
             remedy = "The checkpoint is complete: undo these changes, then run `raylm export`."
             raise CheckpointError(str(checkpoint), f"can't be exported: {'; '.join(changes)}.", remedy)
 

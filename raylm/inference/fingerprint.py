@@ -23,8 +23,8 @@ from raylm.storage.urls import hide_secrets
 from raylm.utils.threads import map_in_threads
 
 RULES_VERSION = 10
-"""Part of the fingerprint for all stored completions and scores. Bump it when the same settings start to give different
-results, such as after a change to prompts or scoring."""
+"""Bump it when the same settings start to give different results, such as after a change to prompts or scoring. An
+evaluation's cache then misses, and a resumed `generate` or `score` says so."""
 
 _MAY_CHANGE = {
     "prompts",  # they and the data are in `input`
@@ -99,8 +99,6 @@ def fingerprint_inference(
 def describe_fingerprint_changes(previous: dict[str, Any], current: dict[str, Any]) -> list[str]:
     """Describes how two fingerprints differ, in short clauses. A version known to only one of them is ignored, since
     the Hub may have been unreachable."""
-    if previous.get("rules") != current.get("rules"):
-        return ["they come from another version of raylm, which had different rules for completions and scores"]
     changed = list_changes(_drop_nulls(previous["settings"]), _drop_nulls(current["settings"]))
     before = previous["input"]
     now = current["input"]

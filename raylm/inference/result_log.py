@@ -11,10 +11,11 @@ import itertools
 import json
 import logging
 import os
+import shutil
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict
 from pathlib import Path
 from typing import IO, Any
 
@@ -22,6 +23,7 @@ from raylm.errors import DataError, RunDirError
 from raylm.inference.answers import AnswerReader, Line, ResultBatch, StoredRow
 from raylm.inference.fingerprint import RULES_VERSION, describe_fingerprint_changes
 from raylm.inference.output import check_output, locate_output, read_output_rows, write_output
+from raylm.inference.result_state import BATCH, STATE, Totals
 from raylm.runs.outputs import upload_output
 from raylm.storage.files import get_user_cache, write_atomically
 from raylm.storage.locks import lock_file
@@ -33,18 +35,6 @@ from raylm.utils.keys import compute_key
 logger = logging.getLogger(__name__)
 
 _OVERWRITE = "Set overwrite=true to replace it, or choose another output."
-
-
-@dataclass(slots=True)
-class Totals:
-    """Totals for the finished rows. See `ResultBatch` for `failed` and `cut_off`."""
-
-    rows: int = 0
-    completions: int = 0
-    prompt_tokens: int = 0
-    tokens: int = 0
-    failed: dict[str, int] = field(default_factory=dict)
-    cut_off: dict[str, int] = field(default_factory=dict)
 
 
 class ResultLog:
@@ -167,7 +157,7 @@ class ResultLog:
             write_output(staged, self._iterate_rows())
             upload_output(staged, self._path)
             staged.unlink()
-        result = {"totals": asdict(self.totals), "num_rows": sorted(self._num_rows.items())}
+        result = {"totals": self.totals, "num_rows": sorted(self._num_rows.items())}
         self._write_state({"finished": {**result, "run": self._fingerprint, "num_bytes": self._get_output_size()}})
         self._log_file.unlink()
 
@@ -177,8 +167,7 @@ class ResultLog:
 
     def _open(self) -> None:
         """Sets `is_finished`, or opens the log and reads the results of earlier attempts."""
-        state = self._read_state()
-        log = self._locate_log(state.get("unfinished"))
+        state, log = self._read_state()
         if log != self._log_file:
             self._log_file.unlink(missing_ok=True)
         if log.is_file() and log.stat().st_size:
@@ -206,8 +195,12 @@ class ResultLog:
             remedy = "Undo the change and set resume=true to continue with them, or delete this file to start over."
             raise RunDirError(str(log), f"{problem}, and {changed[0]}.", remedy)
         if not changed:
+            if previous.get("rules") != RULES_VERSION:
+                logger.warning("%s: its first rows came from an earlier raylm, whose results may differ.", self._path)
             self._fingerprint = previous  # it may know other versions, and describes the results that are stored
-            self._log_file = log
+            self._log_file = self._locate_log(previous)
+            if self._log_file != log:  # the fingerprint was upgraded
+                shutil.copyfile(log, self._log_file)
         elif can_continue:
             self._keep_rows(_read_logged_rows(log), changed[0])
         else:
@@ -231,7 +224,7 @@ class ResultLog:
         elif changed:
             self._keep_rows(self._read_finished_rows(finished), changed[0])
         else:
-            self.totals = Totals(**finished["totals"])
+            self.totals = finished["totals"]
             self.is_finished = True
 
     def _check_replaceable(self, previous: dict[str, Any], changed: Sequence[str]) -> None:
@@ -262,17 +255,20 @@ class ResultLog:
             for position, line in enumerate(itertools.islice(lines, num_rows)):
                 yield StoredRow(file, position, num_rows, line)
 
-    def _read_state(self) -> dict[str, Any]:
+    def _read_state(self) -> tuple[dict[str, Any], Path]:
+        """Returns the content of run.json, and the log of its unfinished run."""
         path = self._state_file
         try:
-            return dict(json.loads(path.read_text())) if path.is_file() else {}
+            stored = dict(json.loads(path.read_text())) if path.is_file() else {}
+            log = self._locate_log(stored.get("unfinished"))
+            return dict(STATE.parse(stored)), log
         except ValueError:
             if self._overwrite:
-                return {}
+                return {}, self._locate_log(None)
             raise RunDirError(str(path), "is damaged.", "Start again with overwrite=true.") from None
 
     def _write_state(self, state: dict[str, Any]) -> None:
-        text = json.dumps(state, indent=1)
+        text = json.dumps(state, indent=1, default=asdict)
         if isinstance(self._state_file, Path):
             write_atomically(self._state_file, text)
         else:
@@ -299,7 +295,7 @@ class ResultLog:
         for file in sorted(self._batch_index):
             for _, (_, offset) in sorted(self._batch_index[file].items()):
                 self._log.seek(offset)
-                yield from json.loads(self._log.readline())["rows"]
+                yield from BATCH.parse(json.loads(self._log.readline()))["rows"]
 
     def _get_output_size(self) -> int:
         """Returns the size of the output, 0 if it does not exist."""
@@ -329,7 +325,7 @@ def _recover_batches(path: Path) -> Iterator[tuple[ResultBatch, int]]:
             if not line.endswith(b"\n"):
                 break
             try:
-                yield json.loads(line), offset
+                yield BATCH.parse(json.loads(line)), offset
             except ValueError:
                 logger.warning("%s: the line at byte %d is damaged. Its rows will be recomputed.", path, offset)
             offset += len(line)

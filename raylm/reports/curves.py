@@ -12,6 +12,7 @@ import pyarrow.json
 from raylm.config.metrics import REWARD_SOURCE_METRIC
 from raylm.reports.pages.charts import ChartLine, thin_line
 from raylm.runs.metrics import METRIC_NAMES, METRICS_FILE, read_metrics
+from raylm.stored.reader import upgrade
 
 _PANELS = {
     "reward": r"(train|eval)/reward",
@@ -71,7 +72,7 @@ def read_series(run_dir: Path) -> dict[str, Series]:
     """Returns each metric of metrics.jsonl. Skips damaged lines, and values that are not numbers."""
     table = _read_table(run_dir)
     series = {}
-    for name, column in zip(table.column_names, table.columns, strict=True):
+    for name, column in upgrade("metrics", dict(zip(table.column_names, table.columns, strict=True))).items():
         is_number = pa.types.is_integer(column.type) or pa.types.is_floating(column.type)
         if is_number and name not in ("step", "time"):
             values = column.drop_null().to_numpy().astype(np.float64)

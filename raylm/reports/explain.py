@@ -6,8 +6,10 @@ Needs the run directory and the data files, but no Ray and no model.
 import json
 import math
 import os
+import tempfile
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
+from functools import cache, partial
 from pathlib import Path
 from statistics import fmean
 from typing import TYPE_CHECKING, Any
@@ -16,13 +18,14 @@ import numpy as np
 
 from raylm.config.objective import PAIRS
 from raylm.config.train import TrainConfig
-from raylm.data.dataset import Use, open_dataset
+from raylm.data.dataset import FileDataset, Use, open_dataset
 from raylm.data.detection.resolve import name_files
 from raylm.data.inspection.preview import Span, decode_tokens, format_spans, join_spans
-from raylm.data.snapshots.folders import find_digest
+from raylm.data.streaming.index import PieceSource
 from raylm.data.tokenization.source import TokenizerSource
 from raylm.errors import DataError, RunDirError
 from raylm.models.files.folder import resolve_model_folder
+from raylm.runs.attempts import DatasetRecord, read_attempts
 from raylm.runs.metrics import read_metrics
 from raylm.runs.row_log import (
     find_outlier_rows,
@@ -33,7 +36,7 @@ from raylm.runs.row_log import (
     read_trained_rows,
     sort_by_loss,
 )
-from raylm.runs.run_dir import CONFIG_FILE, RunDir, check_run_format
+from raylm.runs.run_dir import CONFIG_FILE, RunDir
 from raylm.runs.storage import open_existing_run
 from raylm.runs.untrusted import check_locations, read_rollout_table, replace_model_trust
 
@@ -85,12 +88,11 @@ def _explain(run: RunDir, step: int | None, row: str | None, count: int, trust_r
     run_dir = run.store
     if not (run_dir / CONFIG_FILE).is_file():
         raise RunDirError(str(run_dir), "contains no run.", "Pass a run directory, such as runs/mine.")
-    check_run_format(run_dir)
     stages = list_stages(run)
     records = read_trained_rows(run)
     if not stages:
         raise RunDirError(str(run_dir), "has no record of its rows.", "It hasn't completed a step.")
-    config = run.find_snapshots(stages[-1].attempt.load_config())
+    config = run.read_settings()
     # A step of online training has no records if all its rollouts have the same reward.
     steps = [*records["step"].tolist(), *(line["step"] for line in read_metrics(run.path) if "train/loss" in line)]
     if not steps:
@@ -130,7 +132,7 @@ def _explain_rows(
         outliers = find_outlier_rows(run, count)
         chosen = np.array([outlier.record for outlier in outliers])
         copies = [outlier.copies for outlier in outliers]
-    spans_by_row = _read_spans(config, paths, chosen["row"])
+    spans_by_row = _read_spans(config, paths, chosen["row"], read_attempts(run.store)[-1].datasets)
     explained = []
     for record, name, num_copies in zip(chosen, format_row_names(run, chosen["row"]), copies, strict=False):
         spans = spans_by_row.get(record["row"].tobytes(), [_CHANGED])
@@ -139,30 +141,39 @@ def _explain_rows(
     return explained
 
 
-def _read_spans(config: TrainConfig, paths: Sequence[str], rows: np.ndarray) -> dict[bytes, list[Span]]:
-    """Reads and tokenizes rows again. Returns their texts by their records, if the tokens are still the same."""
+def _read_spans(
+    config: TrainConfig, paths: Sequence[str], rows: np.ndarray, trained: Sequence[DatasetRecord]
+) -> dict[bytes, list[Span]]:
+    """Reads and tokenizes rows again. Returns their texts by their records, if their tokens or the whole dataset's text
+    are still the same."""
     model = config.model
     source = TokenizerSource(
         resolve_model_folder(model.path), model.path, model.revision, model.trust_remote_code, model.image_processor
     )
     dataset = open_dataset(config.data.train, Use.EXAMPLES, "data.train", config=config.data, model=source)
     texts = dict[bytes, list[Span]]()
-    for number, name in enumerate(name_files(dataset.files)):
-        wanted = rows[[_is_same_file(paths[file_number], name) for file_number in rows["file"]]]
+    has_same_text = cache(partial(_has_same_text, dataset, trained))
+    names = list(name_files(dataset.files))
+    for number, name in enumerate(names):
+        wanted = rows[[_is_same_file(paths[file_number], name, names) for file_number in rows["file"]]]
         raw_rows = dataset.read_raw_rows(number, set(wanted["index"].tolist()))
         for line in dataset.tokenize((number, raw) for raw in raw_rows).to_pylist():
             for origin in wanted[wanted["index"] == line["index"]]:
-                if origin["digest"] == line["digest"] % 2**32:
+                if origin["digest"] == line["digest"] % 2**32 or (origin.tobytes() not in texts and has_same_text()):
                     texts[origin.tobytes()] = _decode_spans(line, dataset.tokenizer)
     return texts
 
 
-def _is_same_file(recorded: str, path: str) -> bool:
-    """Returns whether a path points to a recorded file. A Ray job records relative paths, and the snapshot of an
-    object may have moved with its run."""
-    return path in (recorded, os.path.realpath(recorded)) or bool(
-        find_digest(os.path.dirname(path)) and Path(recorded).parts[-2:] == Path(path).parts[-2:]
-    )
+def _has_same_text(dataset: FileDataset, trained: Sequence[DatasetRecord]) -> bool:
+    with tempfile.TemporaryDirectory() as scratch:  # a stranger's run mustn't choose where the rows are copied
+        source = PieceSource(dataset.files, dataset.config.replace({"cache": False}), Path(scratch))
+        pieces = source.list_pieces(may_use_ray=False)
+    return all(source.digest_source(pieces, index).startswith(one.digest or "?") for index, one in enumerate(trained))
+
+
+def _is_same_file(recorded: str, path: str, paths: Sequence[str]) -> bool:
+    """Returns whether one of a dataset's `paths` is a recorded file. If that has moved, its name has to do."""
+    return path == recorded if recorded in paths else Path(recorded).name == Path(path).name
 
 
 def _decode_spans(line: dict[str, Any], tokenizer: "PreTrainedTokenizerBase") -> list[Span]:

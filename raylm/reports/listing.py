@@ -9,21 +9,21 @@ from pathlib import Path, PurePath
 from typing import Any
 
 from raylm.config.base import flatten
-from raylm.config.load import load_config
+from raylm.config.load import load_config, read_yaml
 from raylm.config.train import TrainConfig
 from raylm.data.snapshots.folders import find_digest
-from raylm.errors import ConfigError, ModelError, RunDirError, join_names
+from raylm.errors import ConfigError, FormatError, ModelError, RunDirError, join_names
 from raylm.models.files.export_record import read_record
 from raylm.models.files.folder import derive_model_name
 from raylm.reports.curves import read_series
 from raylm.reports.overview import LAST_PHASES, RunState, cut_at_export, find_last_step, find_state, select_latest
-from raylm.runs.attempts import read_attempts
 from raylm.runs.events import EVENTS_FILE, read_events, read_start_time
 from raylm.runs.metrics import METRICS_FILE
 from raylm.runs.run_dir import ALIVE_FILE, CONFIG_FILE, FAILURE_FILE
 from raylm.runs.storage import open_existing_run
 from raylm.storage.remote_path import AnyPath, to_location
 from raylm.storage.urls import hide_secrets
+from raylm.stored.edits import find_key
 from raylm.utils.formatting import align_columns, format_value
 
 
@@ -153,7 +153,7 @@ def compare_runs(runs: Sequence[AnyPath]) -> dict[str, list[Any]]:
 
     A section such as `lora` is only compared between the runs that use it, so its defaults don't bury the rest.
     """
-    configs = [_add_default_sections(_read_settings(run)) for run in runs]
+    configs = [_dump_settings(_read_settings(run)) for run in runs]
     trees = [flatten(config) for config in configs]
     differences = {}
     for key in sorted({key for tree in trees for key in tree} - {"run.output"}, key=_rank_setting):
@@ -171,20 +171,9 @@ def _rank_setting(key: str) -> tuple[int, str]:
     return next(index for index, prefix in enumerate(_COMPARISON_ORDER) if key.startswith(prefix)), key
 
 
-def _add_default_sections(settings: dict[str, Any]) -> dict[str, Any]:
-    """Adds the defaults of the sections that a run uses but has not set, which config.yaml leaves out."""
-    try:
-        config = load_config(TrainConfig, settings, is_stored=True)
-    except ConfigError:  # it was edited, or has settings of a newer version of raylm
-        return settings
-    sections = {
-        "lora": (config.method.adapter, config.lora),
-        "lisa": (config.method.rotates_blocks, config.lisa),
-        "fsdp": (config.strategy == "fsdp", config.fsdp),
-        "deepspeed": (config.strategy == "deepspeed", config.deepspeed),
-    }
-    used = {name: section.model_dump(mode="json") for name, (is_used, section) in sections.items() if is_used}
-    return settings | {name: defaults for name, defaults in used.items() if settings.get(name) is None}
+def _dump_settings(config: TrainConfig) -> dict[str, Any]:
+    sections = {name: getattr(config, name).model_dump(mode="json") for name in config.used_sections}
+    return config.model_dump(mode="json") | sections
 
 
 def format_runs_table(summaries: Sequence[RunSummary]) -> list[str]:
@@ -232,7 +221,7 @@ def summarize_run(run: AnyPath, folder: AnyPath) -> RunSummary:
     """Summarizes a run in `folder`.
 
     Raises:
-        RunDirError: The run's config.yaml is unreadable or wasn't written by this version of raylm.
+        RunDirError: The run's settings can't be read.
     """
     with open_existing_run(to_location(run), [METRICS_FILE, EVENTS_FILE, FAILURE_FILE, ALIVE_FILE]) as local:
         series = read_series(local.path)
@@ -240,13 +229,7 @@ def summarize_run(run: AnyPath, folder: AnyPath) -> RunSummary:
         state = find_state(local.path, events)
     metrics = select_latest(cut_at_export(series, run, state))
     config = _read_settings(run)
-    try:
-        names = [_name_dataset(source["path"]) for source in config["data"]["train"]]
-        method = config.get("training", {}).get("method", "")
-        objective = config["objective"]["name"]
-        model = config["model"]["path"]
-    except (AttributeError, KeyError, TypeError):
-        raise RunDirError(str(run), f"has a {CONFIG_FILE} not written by this version of raylm.") from None
+    names = [_name_dataset(source.path) for source in config.data.train]
     result = ""
     for name in ("reward", "accuracy", "loss"):
         for prefix, key in (("validation ", f"eval/{name}"), ("", f"train/{name}")):
@@ -257,10 +240,10 @@ def summarize_run(run: AnyPath, folder: AnyPath) -> RunSummary:
         run_dir=hide_secrets(to_location(run)),
         date=time.strftime("%Y-%m-%d %H:%M", time.localtime(events[0]["time"])) if events else "",
         state=_describe_state(state),
-        method=method,
-        objective=objective,
+        method=config.training.method,
+        objective=config.objective.name,
         data=f"{names[0]} +{len(names) - 1}" if len(names) > 1 else "".join(names),
-        model=model,
+        model=config.model.path,
         step=find_last_step(series),
         train_loss=metrics.get("train/loss"),
         eval_loss=metrics.get("eval/loss"),
@@ -293,14 +276,21 @@ def _describe_state(state: RunState) -> str:
     return f"{state.name} ({state.phase})" if state.name in ("failed", "interrupted", "unfinished") else state.phase
 
 
-def _read_settings(run: AnyPath) -> dict[str, Any]:
-    """Returns the latest attempt's settings, which have what `auto` chose, or else config.yaml."""
-    import yaml
+def _read_settings(run: AnyPath) -> TrainConfig:
+    """Returns a run's settings. If this release can't read them all, it's listed with the few that any format has."""
+    with open_existing_run(to_location(run), [CONFIG_FILE]) as local:
+        with suppress(ConfigError, FormatError):
+            return local.read_settings()
+        try:
+            tree = read_yaml(local.path / CONFIG_FILE)
+            model = next(iter(_list_values(tree, "model.path")), None)
+            inputs = {"model": model, "data.train": _list_values(tree, "data.train.*.path")}
+            config = load_config(TrainConfig, inputs, is_stored=True)
+        except ConfigError:
+            raise RunDirError(str(run), f"contains no readable {CONFIG_FILE}.") from None
+    names = {key: str(name) for key in ("training.method", "objective.name") for name in _list_values(tree, key)}
+    return config.replace(names)
 
-    with suppress(RunDirError):  # runs in other formats are still listed
-        if attempts := read_attempts(run):
-            return dict(attempts[-1].settings)
-    try:
-        return dict(yaml.safe_load((run / CONFIG_FILE).read_bytes()))
-    except (OSError, yaml.YAMLError, TypeError, ValueError):
-        raise RunDirError(str(run), f"contains no readable {CONFIG_FILE}.") from None
+
+def _list_values(tree: Mapping[str, Any], key: str) -> list[Any]:
+    return [holder[name] for holder, name in find_key(tree, key)]

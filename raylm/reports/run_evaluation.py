@@ -4,13 +4,13 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from pydantic import AliasPath, BaseModel, Field, ValidationError
+from pydantic import BaseModel
 
-from raylm.config.load import read_yaml
-from raylm.config.objective import OBJECTIVES, PAIRS, SUPERVISED
-from raylm.errors import ConfigError
+from raylm.config.objective import PAIRS, SUPERVISED
+from raylm.errors import ConfigError, RunDirError
 from raylm.reports.answers import TaskAnswers
-from raylm.runs.run_dir import CONFIG_FILE, EVAL_SUMMARY_FILE, HELD_OUT_FILE, RunDir
+from raylm.runs.run_dir import EVAL_SUMMARY_FILE, HELD_OUT_FILE, RunDir
+from raylm.stored.reader import Stored
 
 _URGENCY = {"worse": 2, "may be guessing": 1}
 
@@ -59,23 +59,22 @@ class RunEvaluation(BaseModel):
         return self.model_copy(update={"verdicts": verdicts, "answers": self.answers or earlier.answers})
 
 
-class _StoredObjective(BaseModel):
-    name: str = Field(default="sft", validation_alias=AliasPath("objective", "name"))
+_EVALUATION = Stored("run evaluation", RunEvaluation)
 
 
 def read_run_evaluation(run: RunDir) -> RunEvaluation | None:
-    """Returns a run's latest evaluation, or None if it has none that this version can read."""
-    with suppress(FileNotFoundError, ValidationError):
-        return RunEvaluation.model_validate_json(run.evaluation.read_bytes())
+    """Returns a run's latest evaluation, or None if it has none or its file is damaged."""
+    with suppress(FileNotFoundError, ValueError):
+        return _EVALUATION.read(run.evaluation)
     return None
 
 
 def find_evaluation_problem(path: Path) -> str:
     """Returns why a run can't be evaluated without further settings, or "" if it can."""
     try:
-        objective = OBJECTIVES[_StoredObjective.model_validate(read_yaml(path / CONFIG_FILE)).name]
-    except (ConfigError, ValidationError, KeyError):
-        return f"This run's {CONFIG_FILE} can't be read"
+        objective = RunDir(path).read_settings().objective.spec
+    except (ConfigError, RunDirError):
+        return "This run's settings can't be read"
     if objective.row_kind not in (SUPERVISED, PAIRS):
         return "Only supervised and preference runs can be evaluated here"
     if not any((path / name).is_file() for name in (HELD_OUT_FILE, EVAL_SUMMARY_FILE)):

@@ -1,6 +1,5 @@
 """Renders a run's report.html, and the sections below the charts in the web UI."""
 
-import json
 import math
 import shlex
 import time
@@ -15,8 +14,8 @@ from pydantic import JsonValue
 from pydantic_core import to_json
 
 from raylm.config.base import flatten_settings
-from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
+from raylm.data.tokenization.summary import DATA_SUMMARY
 from raylm.data.tokenization.table import ROW_ORIGIN
 from raylm.errors import CheckpointError, ConfigError, RunDirError
 from raylm.models.files.export_record import read_record
@@ -27,7 +26,6 @@ from raylm.reports.listing import summarize_run
 from raylm.reports.overview import LAST_PHASES, read_overview
 from raylm.reports.pages.render import render, write_report
 from raylm.reports.run_evaluation import RunEvaluation, read_run_evaluation
-from raylm.runs.attempts import read_attempts
 from raylm.runs.checkpoints.layout import list_checkpoints, read_meta, select_best_checkpoint
 from raylm.runs.environment import read_hosts
 from raylm.runs.events import Phase, read_events
@@ -139,7 +137,7 @@ def render_run_details(run_dir: Path, *, linked_name: str = "", uri: str | None 
         has_held_out_rows=(run_dir / HELD_OUT_FILE).is_file(),
         rollouts=_read_rollouts(run),
         outlier_rows=_tabulate_outliers(run) if config and not config.objective.is_online else [],
-        data={name: json.loads(path.read_text()) for name, path in paths.items() if path.is_file()},
+        data={name: DATA_SUMMARY.read(path) for name, path in paths.items() if path.is_file()},
         phases={phase: format_duration(seconds) for phase, seconds in sum_phase_seconds(events, metrics).items()},
         checkpoints=_tabulate_checkpoints(run),
         hosts=read_hosts(run_dir),
@@ -164,11 +162,8 @@ def _list_changed_settings(config: TrainConfig) -> dict[str, JsonValue]:
 
 
 def _load_settings(run_dir: Path) -> TrainConfig | None:
-    """Returns the latest settings with what `auto` chose, or None if this version of raylm can't read them."""
-    with suppress(ConfigError):
-        if attempts := read_attempts(run_dir):
-            return attempts[-1].load_config()
-        return load_config(TrainConfig, run_dir / CONFIG_FILE, is_stored=True)
+    with suppress(ConfigError):  # the curves are still useful
+        return RunDir(run_dir).read_settings()
     return None
 
 

@@ -8,27 +8,26 @@ about 10 kB apiece.
 import json
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
-from datetime import date
 from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
-from raylm.config.load import load_config
+from raylm.cluster.ray_jobs import make_job_paths_relative
+from raylm.config.base import flatten_settings
 from raylm.config.objective import ObjectiveConfig
 from raylm.config.train import TrainConfig
 from raylm.errors import RunDirError
 from raylm.models.resolved import Ancestor
-from raylm.runs.changes import MAY_CHANGE, SAME_STEPS, list_changes, matches, normalize_settings
+from raylm.runs.changes import MAY_CHANGE, SAME_STEPS, list_setting_changes, matches, normalize_settings
 from raylm.runs.metrics import append_line, read_jsonl
+from raylm.runs.settings import keep_choices, parse_settings
 from raylm.storage.remote_path import AnyPath
+from raylm.storage.urls import hide_secrets
+from raylm.stored.changes import FORMAT
+from raylm.stored.reader import Stored, check_format
 from raylm.version import __version__
 
 ATTEMPTS_FILE = "attempts.jsonl"
-FORMAT = 15
-"""Format version of run directories, checkpoints and sweeps. Bump it when stored settings, metrics or columns are
-renamed. Files in any other format are rejected, not converted."""
-OTHER_FORMAT_PROBLEM = "was written by another version of raylm, in a format that this version cannot read."
-OTHER_FORMAT_REMEDY = "Use that version, or start again in a new folder. Exported models can still be used."
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,9 +55,11 @@ class Attempt:
     num_steps: int
     """The run's total steps, as planned by this attempt. With streamed data, it's an estimate."""
     settings: Mapping[str, Any]
-    """All settings, with the values that were chosen where config.yaml says `auto`."""
+    """Every value that it used, defaults and choices included. Outside runs/, use `load_config`."""
     fingerprint: Mapping[str, str]
     """Setting that names an input -> digest of its content (training/resume/fingerprint.py)."""
+    given: Mapping[str, Any] = field(default_factory=dict)
+    """The settings that weren't left at their defaults, by dotted key."""
     code: Mapping[str, str] = field(default_factory=dict)
     """Setting that names user code, such as `rollout.rewards` -> the code's digest."""
     commits: Mapping[str, str] = field(default_factory=dict)
@@ -85,21 +86,18 @@ class Attempt:
     format: int = FORMAT
     """Format version of the files it wrote."""
 
-    @classmethod
-    def from_json(cls, line: Mapping[str, Any]) -> "Attempt":
-        """Builds an attempt from a line of attempts.jsonl."""
-        datasets = tuple(DatasetRecord(**dataset) for dataset in line["datasets"])
-        ancestors = tuple(Ancestor(**ancestor) for ancestor in line["ancestors"])
-        return cls(**{**line, "datasets": datasets, "ancestors": ancestors, "files": tuple(line["files"])})
-
     @property
     def is_online(self) -> bool:
         """Whether it trains on rollouts."""
         return ObjectiveConfig(name=self.settings["objective"]["name"]).is_online
 
     def load_config(self) -> TrainConfig:
-        """Returns the settings. Raises ConfigError if this version of raylm cannot read them."""
-        return load_config(TrainConfig, self.settings, is_stored=True)
+        """Returns the settings. Raises ConfigError if they're invalid."""
+        return parse_settings(self.settings)
+
+    def keep_choices(self, config: TrainConfig) -> TrainConfig:
+        """Fills in what the user left open with this attempt's values, for an attempt that continues it."""
+        return keep_choices(config, self.load_config(), self.given)
 
     def takes_same_steps(self, other: "Attempt") -> bool:
         """Returns whether both attempts would compute the same steps, up to rounding."""
@@ -117,16 +115,24 @@ class Attempt:
         """
         same = [key for key, digest in fingerprint.items() if self.fingerprint.get(key) == digest]
         edited = [key for key in fingerprint if key in self.fingerprint and key not in same]
-        changes = list_changes(normalize_settings(self.settings), normalize_settings(settings), (*ignored, *same))
+        changes = list_setting_changes(
+            normalize_settings(self.settings), normalize_settings(settings), (*ignored, *same)
+        )
         return changes + [f"the content of {key} has changed" for key in edited if not matches(key, ignored)]
 
 
+ATTEMPT = Stored("attempt", Attempt)
+
+
 def read_attempts(run_dir: AnyPath) -> list[Attempt]:
-    """Returns a run's attempts, oldest first. Raises RunDirError if the run has a different format."""
+    """Returns a run's attempts, oldest first. Raises RunDirError if they're damaged or in an unsupported format."""
     lines = read_jsonl(run_dir / ATTEMPTS_FILE)
-    if any(line.get("format") != FORMAT for line in lines):
-        raise RunDirError(str(run_dir), OTHER_FORMAT_PROBLEM, OTHER_FORMAT_REMEDY)
-    return [Attempt.from_json(line) for line in lines]
+    for line in lines:
+        check_format(line, run_dir)
+    try:
+        return list(map(ATTEMPT.parse, lines))
+    except ValueError:
+        raise RunDirError(str(run_dir / ATTEMPTS_FILE), "is damaged.", "Undo any edits to it.") from None
 
 
 def append_attempt(run_dir: Path, attempt: Attempt) -> None:
@@ -142,7 +148,7 @@ def find_first_comparable_step(attempts: Sequence[Attempt]) -> int:
 
 def describe_changes(before: Attempt, now: Attempt) -> list[str]:
     """Returns one sentence for each setting and each piece of code in which two attempts differ."""
-    changes = list_changes(before.settings, now.settings)
+    changes = list_setting_changes(before.settings, now.settings)
     if before.score_name != now.score_name:
         changes.append(
             "checkpoint.metric or what it's measured on (validation set, task or rewards) has changed, so early "
@@ -156,19 +162,11 @@ def describe_code_changes(before: Mapping[str, str], now: Mapping[str, str]) -> 
     return [f"the code of {setting} has changed" for setting in before if before[setting] != now.get(setting)]
 
 
-def pin_defaults(config: TrainConfig, earlier: Attempt) -> TrainConfig:
-    """Fills in what the user left open with the values of the attempt that's being resumed, exported or evaluated."""
-    stored = earlier.settings
-    pinned = {"data.chunk_len": config.data.chunk_len or stored["data"]["chunk_len"]}
-    if "date" not in config.data.model_fields_set:
-        pinned["data.date"] = date.fromisoformat(stored["data"]["date"])
-    if config.data.max_seq_len == "auto":
-        pinned["data.max_seq_len"] = stored["data"]["max_seq_len"]
-    if config.optimizer.learning_rate == "auto":
-        pinned["optimizer.learning_rate"] = stored["optimizer"]["learning_rate"]
-    if config.rollout and config.rollout.max_tokens == "auto" and stored.get("rollout"):
-        pinned["rollout.max_tokens"] = stored["rollout"]["max_tokens"]
-    return config.replace(pinned).replace_auto(
-        global_batch_size=stored["training"]["global_batch_size"],
-        num_epochs=stored["training"]["num_epochs"],
-    )
+def list_given(requested: TrainConfig, earlier: Attempt | None) -> dict[str, Any]:
+    """Returns `Attempt.given`. A value that was the earlier attempt's default still counts as one."""
+    given = flatten_settings(requested, changed=True)
+    if earlier:
+        used = flatten_settings(earlier.load_config())
+        given = {key: value for key, value in given.items() if key in earlier.given or used.get(key) != value}
+    public: dict[str, Any] = make_job_paths_relative(hide_secrets(given))
+    return public

@@ -5,16 +5,17 @@ Every setting is compared unless MAY_CHANGE lists it, so a new setting is protec
 
 import json
 from collections.abc import Collection, Mapping
-from dataclasses import asdict
+from copy import deepcopy
 from fnmatch import fnmatchcase
 from os.path import basename
+from typing import Any
 
 from raylm.config.base import Mark, flatten, map_texts
 from raylm.config.engine import ENGINE_CAPACITY_KEYS
 from raylm.config.names import list_marked
 from raylm.config.objective import ObjectiveConfig
 from raylm.config.train import TrainConfig
-from raylm.config.trainer import LisaConfig, LoraConfig
+from raylm.stored.edits import find_key
 from raylm.user_code.imports import remove_fingerprint
 
 SAME_STEPS = (
@@ -83,18 +84,30 @@ def matches(key: str, patterns: Collection[str]) -> bool:
     return False
 
 
-def normalize_settings(settings: Mapping[str, object]) -> dict[str, object]:
-    """Returns a run's stored settings by dotted key, in a form in which equivalent values are equal."""
-    objective = ObjectiveConfig.model_validate(settings["objective"])
-    if not objective.is_online:  # the section then only affects evaluation
-        settings = {**settings, "rollout": None}
-    omitted = {"lora": LoraConfig().model_dump(mode="json"), "lisa": LisaConfig().model_dump(mode="json")}
-    flat = flatten({**omitted, **settings}) | flatten(asdict(objective.settings), "objective.")
-    code_keys = list_marked(TrainConfig, Mark.CODE)
-    for key, value in flat.items():
-        if matches(key, code_keys):  # code may be edited or moved, but must keep its name
-            flat[key] = map_texts(value, lambda path: basename(remove_fingerprint(path)))
-    return {key: value for key, value in flat.items() if value is not None}
+def list_setting_changes(before: Mapping[str, Any], now: Mapping[str, Any], ignored: Collection[str] = ()) -> list[str]:
+    """Like `list_changes`, for two attempts' settings. A change of method, strategy or optimizer stands for the
+    settings that come and go with it."""
+    implied = [name for name in ("lora", "lisa", "fsdp", "deepspeed") if (name in before) != (name in now)]
+    if before.get("optimizer", {}).get("name") != now.get("optimizer", {}).get("name"):
+        implied.append("optimizer.options")
+    return list_changes(before, now, (*ignored, *implied))
+
+
+def normalize_settings(settings: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns a run's recorded settings in a form in which equivalent values are equal."""
+    tree = deepcopy(dict(settings))
+    if not ObjectiveConfig(name=tree["objective"]["name"]).is_online:  # the section then only affects evaluation
+        tree["rollout"] = None
+    for key in list_marked(TrainConfig, Mark.CODE):
+        for holder, name in find_key(tree, key):  # code may be edited or moved, but must keep its name
+            holder[name] = map_texts(holder[name], lambda path: basename(remove_fingerprint(path)))
+    return _drop_nulls(tree)
+
+
+def _drop_nulls(value: Any) -> Any:
+    if isinstance(value, dict):
+        return {name: _drop_nulls(inner) for name, inner in value.items() if inner is not None}
+    return list(map(_drop_nulls, value)) if isinstance(value, list) else value
 
 
 def _format_value(settings: Mapping[str, object], key: str) -> str:

@@ -10,11 +10,16 @@ from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 from typing import Any
 
+from pydantic import JsonValue
+
 from raylm.storage.files import write_atomically
+from raylm.stored.reader import Stored
 from raylm.utils.cores import count_cores
 
 FOLDER = "hosts"
 PACKAGES = ("raylm", "torch", "transformers", "ray", "peft", "deepspeed", "pyarrow", "numpy")
+_HOST = Stored("host", dict[str, JsonValue])
+"""Reports show a host's keys as they are."""
 
 
 def write_host(run_dir: Path, host: Mapping[str, Any]) -> None:
@@ -26,7 +31,7 @@ def write_host(run_dir: Path, host: Mapping[str, Any]) -> None:
 
 def read_hosts(run_dir: Path) -> list[dict[str, Any]]:
     """Returns the descriptions of the machines that ran workers, sorted by name."""
-    return [json.loads(path.read_text()) for path in sorted((run_dir / FOLDER).glob("*.json"))]
+    return [_HOST.read(path) for path in sorted((run_dir / FOLDER).glob("*.json"))]
 
 
 def describe_host() -> dict[str, Any]:

@@ -14,6 +14,7 @@ from typing import Any
 
 from raylm.runs.metrics import JsonLine, append_line, read_jsonl
 from raylm.storage.remote_path import AnyPath
+from raylm.stored.reader import upgrade
 from raylm.utils.display import ProgressLine
 
 EVENTS_FILE = "events.jsonl"
@@ -150,7 +151,7 @@ def describe_phase(event: Mapping[str, Any]) -> str:
 def read_events(run_dir: AnyPath) -> list[JsonLine]:
     """Returns the phases and messages in events.jsonl. A message gets the phase in which it was written.
     An activity is included only while it's the latest news."""
-    lines = read_jsonl(run_dir / EVENTS_FILE)
+    lines = [upgrade("event", line) for line in read_jsonl(run_dir / EVENTS_FILE)]
     events = [line for line in lines if line.keys().isdisjoint(("export_percent", "activity", "debug"))]
     events += [line for line in lines[-1:] if line.get("activity")]
     phase = Phase.STARTING.value

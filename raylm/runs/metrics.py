@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 from raylm.config.objective import OBJECTIVES, PROMPTS
 from raylm.config.train import TrainConfig
 from raylm.storage.remote_path import AnyPath
+from raylm.stored.reader import upgrade
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -146,7 +147,7 @@ def _parse_lines(text: bytes) -> list[JsonLine]:
 
 def read_metrics(run_dir: AnyPath) -> list[JsonLine]:
     """Returns the lines of metrics.jsonl."""
-    return read_jsonl(run_dir / METRICS_FILE)
+    return [upgrade("metrics", line) for line in read_jsonl(run_dir / METRICS_FILE)]
 
 
 def select_numbers(metrics: Mapping[str, object]) -> dict[str, float]:

@@ -75,15 +75,17 @@ def resolve_starting_model(model: ResolvedModel) -> ResolvedModel:
 
     Raises:
         ModelError: One of them is unknown, deleted, replaced or unsafe to open.
+        FormatError: Its run can't be read.
     """
+    run = parse_path(model.run) if model.run else None
+    attempts = read_attempts(run) if run else []
     problem = f"the model that it started from is gone or has changed, or its endpoint isn't in {TRUSTED_VARIABLE}."
     gone = ModelError(format_path(model.name), problem)
     if model.base is None:
         raise gone
     adapter = None
-    run = parse_path(model.run) if model.run else None
-    if run and (attempt := _read_last_attempt(run)) and "lora.adapter" in attempt.fingerprint:
-        adapter = _find_parent(run, attempt, "lora.adapter", fingerprint_adapter)
+    if run and attempts and "lora.adapter" in attempts[-1].fingerprint:
+        adapter = _find_parent(run, attempts[-1], "lora.adapter", fingerprint_adapter)
         if adapter is None:
             raise gone
     return ResolvedModel(adapter or model.base, None, adapter, model.base, model.base_revision)
@@ -230,6 +232,6 @@ def _identify_run(folder: AnyPath) -> float | None:
 def _read_last_attempt(run: AnyPath) -> Attempt | None:
     try:
         attempts = read_attempts(run)
-    except RunDirError:  # another version's exports can still be used
+    except RunDirError:  # an export works even if its run can't be read
         return None
     return attempts[-1] if attempts else None

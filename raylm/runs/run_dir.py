@@ -9,35 +9,42 @@ replaces the earlier run once all checks pass. In between, files go to the `rayl
 
 import fnmatch
 import hashlib
+import json
 import re
 import secrets
 import socket
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
+from copy import deepcopy
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path, PurePath
 from typing import Any
 
 from raylm.cluster.ray_jobs import check_shared_folder, exclude_from_uploads, make_job_paths_relative
+from raylm.config.base import Mark
 from raylm.config.data import EvalSourceConfig, SourceConfig
-from raylm.config.load import load_config, to_yaml
+from raylm.config.load import RUN_MARKER, load_config, to_yaml
+from raylm.config.names import list_marked
 from raylm.config.train import TrainConfig
 from raylm.data.snapshots.folders import SNAPSHOTS_FOLDER, SnapshotFolder, find_digest
 from raylm.errors import RunDirError
 from raylm.models.files.download import MODEL_CONFIGS
 from raylm.models.files.folder import derive_model_name, list_model_files
-from raylm.runs.attempts import ATTEMPTS_FILE, pin_defaults, read_attempts
+from raylm.runs.attempts import ATTEMPTS_FILE, read_attempts
 from raylm.runs.checkpoints.layout import list_checkpoint_folders
 from raylm.runs.control import STOP_FILE
 from raylm.runs.events import EVENTS_FILE
 from raylm.runs.metrics import METRICS_FILE
 from raylm.runs.parents import PARENT_FOLDERS, use_links, use_originals
+from raylm.runs.settings import add_defaults
 from raylm.storage.cache import CACHE_FOLDER
 from raylm.storage.files import get_user_cache, write_atomically
 from raylm.storage.filesystem import format_path, get_basename, get_scheme, join_url
 from raylm.storage.locks import is_locked, lock_file
-from raylm.storage.remote_path import AnyPath, RemotePath, delete_path, parse_path, to_location
+from raylm.storage.remote_path import AnyPath, RemotePath, delete_path, parse_path, to_location, write_file
 from raylm.storage.urls import hide_secrets
+from raylm.stored.changes import FORMAT
+from raylm.stored.edits import find_key
 
 CONFIG_FILE = "config.yaml"
 SUMMARY_FILE = "data.json"
@@ -54,8 +61,7 @@ PIECES_FILE = "pieces.json"
 COUNTS_FILE = "counts.json"
 """File with each window's number of examples, so that a resumed run needn't read them all again."""
 TRACES_FOLDER = "profiler-traces"
-MARKER = ".raylm-run"
-"""File that marks a folder as a run directory."""
+MARKER = RUN_MARKER
 _MAX_WORD_LENGTH = 40
 _GENERIC_STEMS = ("train", "data", "dataset")
 _DELETING = ".raylm-deleting"
@@ -163,16 +169,20 @@ class RunDir:
         sources = {f"data.{name}": tuple(map(locate, getattr(config.data, name))) for name in ("train", "eval")}
         return config.replace(sources)
 
-    def read_config(self) -> TrainConfig:
-        """Returns the run's settings, with the defaults that it chose, and its held-out rows as `data.eval`.
+    def read_settings(self) -> TrainConfig:
+        """Returns every value that the latest attempt used, or config.yaml's settings if there's no attempt yet.
 
         Raises:
-            ConfigError: The run's config.yaml is missing, unreadable or invalid.
-            RunDirError: The run has a different format.
+            ConfigError: The settings are missing or invalid.
+            RunDirError: The run is damaged, or in an unsupported format.
         """
-        config = self.find_snapshots(load_config(TrainConfig, self.path / CONFIG_FILE, is_stored=True))
         if attempts := read_attempts(self.store):
-            config = pin_defaults(config, attempts[-1])
+            return self.find_snapshots(attempts[-1].load_config())
+        return self.find_snapshots(load_config(TrainConfig, self.path / CONFIG_FILE, is_stored=True))
+
+    def read_evaluation_settings(self) -> TrainConfig:
+        """Like `read_settings`, with any held-out rows as `data.eval`."""
+        config = self.read_settings()
         held_out = self.store / HELD_OUT_FILE
         if config.data.eval or not held_out.is_file():
             return config
@@ -384,7 +394,7 @@ def check_run_dir(config: TrainConfig) -> RunDir:
 
 
 def check_run_format(run_dir: AnyPath) -> None:
-    """Raises RunDirError if the run was written by a raylm version with an incompatible format."""
+    """Raises FormatError if this release can't read the run."""
     read_attempts(run_dir)  # which checks the format of each
 
 
@@ -476,8 +486,28 @@ def _delete_unread_snapshots(config: TrainConfig, run: RunDir) -> None:
         run.snapshots.delete_snapshots(unless_named_in=" ".join(paths))
 
 
+def dump_used_settings(config: TrainConfig) -> dict[str, Any]:
+    """Returns `Attempt.settings`."""
+    return add_defaults(dump_stored_settings(config), config)
+
+
+def record_locations(run: RunDir, config: TrainConfig) -> None:
+    """Records where a finished run's inputs are now, if they've moved. The caller has checked their content."""
+    *earlier, last = read_attempts(run.store)
+    settings = deepcopy(last.settings)
+    current = dump_stored_settings(config)
+    for key in list_marked(TrainConfig, Mark.MODEL | Mark.PATH | Mark.YAML | Mark.DATASET):
+        for (old, name), (new, _) in zip(find_key(settings, key), find_key(current, key), strict=False):
+            if "/" in str(old[name]) and "/" in str(new[name]):  # not a preset or `auto`
+                old[name] = new[name]
+    if settings != last.settings:
+        attempts = [*earlier, replace(last, settings=settings, format=FORMAT)]
+        for place in {run.store, run.path}:
+            write_file(place / ATTEMPTS_FILE, "".join(f"{json.dumps(asdict(one))}\n" for one in attempts).encode())
+
+
 def dump_stored_settings(config: TrainConfig) -> dict[str, Any]:
-    """Returns the settings to store, without secrets, the job's temporary folder or one-off switches. If the switches
+    """Returns config.yaml's settings, without secrets, the job's temporary folder or one-off switches. If the switches
     were kept, training from the run's config.yaml would overwrite its results."""
     config = use_originals(config, Path(config.run.output))
     settings: dict[str, Any] = make_job_paths_relative(hide_secrets(config.model_dump(mode="json")))

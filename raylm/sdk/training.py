@@ -296,7 +296,9 @@ def start_or_resume_sweep(
         from raylm.tuning.run import resume_sweep
 
         return resume_sweep(resume, overrides, keywords, retry_failed=retry_failed)
-    loaded = load_with_objects(SweepConfig, config, overrides, keywords)
+    from raylm.tuning.sweep_file import read_if_stored
+
+    loaded = load_with_objects(SweepConfig, read_if_stored(config), overrides, keywords)
     from raylm.tuning.run import choose_output, has_started, resume_same_sweep, run_sweep, snapshot_into_sweep
 
     loaded = replace(loaded, config=choose_output(loaded.config, resumes=bool(resume)))

@@ -26,13 +26,14 @@ from raylm.runs.attempts import (
     append_attempt,
     describe_changes,
     describe_code_changes,
+    list_given,
     read_attempts,
 )
 from raylm.runs.changes import SAME_STEPS
 from raylm.runs.control import NO_IMPROVEMENT, REQUESTED, TIME_LIMIT
 from raylm.runs.events import Phase, PhaseStart, append_event
 from raylm.runs.parents import link_parent, use_links
-from raylm.runs.run_dir import RunDir, begin_run, dump_stored_settings, open_run_dir
+from raylm.runs.run_dir import RunDir, begin_run, dump_used_settings, open_run_dir
 from raylm.runs.storage import take_over
 from raylm.runs.trackers.uploader import has_unsent_metrics
 from raylm.storage.locks import work_folder
@@ -94,7 +95,7 @@ def open_run(resolved: ResolvedRun, *, start_time: float | None = None, wait_s: 
     with open_run_dir(config, wait_s=wait_s) as run_dir:
         append_event(run_dir.start, PhaseStart(Phase.STARTING, time=round(start_time, 3)))
         point = find_resume_point(config, run_dir)
-        point.check(run_dir, dump_stored_settings(config), fingerprint_inputs(config))
+        point.check(run_dir, dump_used_settings(config), fingerprint_inputs(config))
         with work_folder(run_dir.scratch) as scratch:
             yield OpenRun(resolved, run_dir, point, scratch, start_time)
 
@@ -120,9 +121,10 @@ def is_finished(run: OpenRun, data: PreparedData, objects: Sequence[DataObject])
     if has_steps_left and not (end and has_ended and _stays_stopped(end.reason, last, attempt)):
         return False
     _check_unchanged(run, attempt, data)
-    _check_same_training(run.dir, point, attempt, was_stopped=has_steps_left)
+    _check_same_training(run.dir, point, _excuse_tokens(point, attempt, data), was_stopped=has_steps_left)
     check_lazy_objects(objects, config, run.dir)
-    wants_same_model = attempt.score_name == last.score_name and attempt.settings["export"] == last.settings["export"]
+    has_same_score = attempt.score_name == last.score_name or _is_retokenized(last, attempt, data)
+    wants_same_model = has_same_score and config.export == last.load_config().export
     is_complete = has_ended and wants_same_model and has_all_results(config, run.dir)
     return is_complete and not has_unsent_metrics(config, run.dir.path)
 
@@ -145,6 +147,12 @@ def begin_attempt(run: OpenRun, data: PreparedData, layout: Layout, resources: R
     _check_unchanged(run, attempt, data)
     job = _make_job(run, config, data, attempt, resources)
     _log_resume(job, run.resume_point, earlier, data.order)
+    if run.resume_point.earlier and _is_retokenized(run.resume_point.earlier, attempt, data):
+        logger.warning(
+            "data.train is unchanged, but its tokens differ from those that the run began with in raylm %s. The run "
+            "continues with the new tokens and the same validation rows, and may repeat or skip a few training rows.",
+            run.resume_point.earlier.version,
+        )
 
     take_over(run.dir)
     requested = run.resolved.requested
@@ -170,8 +178,8 @@ def _stays_stopped(reason: str | None, last: Attempt, attempt: Attempt) -> bool:
     if reason in (None, REQUESTED, TIME_LIMIT) or attempt.score_name != last.score_name:
         return False
     if reason == NO_IMPROVEMENT:
-        patience = attempt.settings["training"]["early_stopping_patience"]
-        return bool(patience and patience <= last.settings["training"]["early_stopping_patience"])
+        patience = attempt.load_config().training.early_stopping_patience
+        return bool(patience and patience <= (last.load_config().training.early_stopping_patience or 0))
     return attempt.code.get("training.callbacks") == last.code.get("training.callbacks")
 
 
@@ -201,11 +209,27 @@ def _check_unchanged(run: OpenRun, attempt: Attempt, data: PreparedData) -> None
     """Raises CheckpointError, with the rows that have changed, if an attempt can't continue the earlier one."""
     point = run.resume_point
     try:
-        point.check(run.dir, attempt.settings, attempt.fingerprint)
+        point.check(run.dir, attempt.settings, _excuse_tokens(point, attempt, data).fingerprint)
     except CheckpointError as error:
         earlier_run = point.checkpoint.parent.parent if point.origin and point.checkpoint else run.dir.store
         change = describe_changed_piece(earlier_run, data.dataset)
         raise CheckpointError(error.where, f"{error.problem} {change}".strip(), error.remedy) from None
+
+
+def _is_retokenized(earlier: Attempt, attempt: Attempt, data: PreparedData) -> bool:
+    """Returns whether the same text has other tokens, which is raylm's doing. Within a release, a changed image is the
+    likelier cause."""
+    has_same_text = [one.digest for one in earlier.datasets] == [one.digest for one in attempt.datasets]
+    may_be_images = "images" in data.table.stored.column_names and data.table.views.has_images.any()
+    has_other_tokens = earlier.fingerprint.get(ROWS_KEY) != attempt.fingerprint[ROWS_KEY]
+    return has_other_tokens and has_same_text and not (may_be_images and earlier.version == attempt.version)
+
+
+def _excuse_tokens(point: ResumePoint, attempt: Attempt, data: PreparedData) -> Attempt:
+    """Returns the attempt to compare with the one it continues. Only the user's changes count, not raylm's."""
+    if point.earlier and _is_retokenized(point.earlier, attempt, data):
+        return replace(attempt, fingerprint={**attempt.fingerprint, ROWS_KEY: point.earlier.fingerprint[ROWS_KEY]})
+    return attempt
 
 
 def _clear_outdated_windows(job: WorkerJob, num_windows: int) -> None:
@@ -214,6 +238,9 @@ def _clear_outdated_windows(job: WorkerJob, num_windows: int) -> None:
     marker = run.windows / f"started-{job.attempts[0].time}"
     if not marker.is_file():
         shutil.rmtree(run.windows, ignore_errors=True)
+    if len({(one.version, one.fingerprint.get(ROWS_KEY)) for one in job.attempts[-2:]}) > 1:  # tokens may differ now
+        for file in run.windows.glob("*.sha256"):
+            file.unlink()
     if num_windows > 1:
         run.windows.mkdir(exist_ok=True)
         marker.touch()
@@ -222,11 +249,14 @@ def _clear_outdated_windows(job: WorkerJob, num_windows: int) -> None:
 def _describe_attempt(run: OpenRun, config: TrainConfig, data: PreparedData, *, number: int) -> Attempt:
     resolved = run.resolved
     point = run.resume_point
+    if data.held_out and not point.earlier:  # a later attempt keeps the ratio that `auto` stood for
+        config = config.replace({"data.eval_ratio": data.held_out.ratio})
     return Attempt(
         number=number,
         first_step=point.step,
         num_steps=data.order.num_steps,
-        settings=dump_stored_settings(config),
+        settings=dump_used_settings(config),
+        given=list_given(resolved.requested, point.earlier),
         code=resolved.code,
         commits=resolved.commits,
         score_name=name_score(resolved, data),

@@ -43,7 +43,6 @@ from raylm.models.resolved import ResolvedModel
 from raylm.models.rope import get_max_positions
 from raylm.optim.checks import check_optimizer_use
 from raylm.optim.learning_rate import StepNoise, choose_learning_rate
-from raylm.runs.attempts import pin_defaults
 from raylm.runs.metrics import list_run_metrics
 from raylm.runs.parents import use_links, warn_if_parent_changed
 from raylm.runs.resolve import resolve_model, resolve_models
@@ -126,7 +125,7 @@ def resolve(
         config = config.replace({"training.resume": origin})
     earlier = find_resumed_attempt(config, run)
     if earlier:
-        config = pin_defaults(config, earlier)
+        config = earlier.keep_choices(config)
     pins = HubPins(earlier.commits if earlier else commits or {})
     config = _inherit_columns(config, pins)
     train = pins.open_dataset(config.data.train, "data.train", config)

@@ -1,12 +1,12 @@
 """Finishes a run: writes its last event and report, and builds the result that `raylm.train` returns."""
 
-import json
 import logging
 import shlex
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 from raylm.config.train import TrainConfig
+from raylm.data.tokenization.summary import DATA_SUMMARY
 from raylm.errors import first_line
 from raylm.models.files.download import MODEL_CONFIGS
 from raylm.models.files.export_record import RECORD_FILE, read_record
@@ -215,14 +215,14 @@ def _read_result(run: RunDir) -> TrainResult:
         steps=end.steps,
         stopped=end.reason,
         metrics=read_latest_metrics(run.path),
-        data=json.loads((run.path / SUMMARY_FILE).read_text()),
+        data=dict(DATA_SUMMARY.read(run.path / SUMMARY_FILE)),
         seconds=sum_phase_seconds(read_events(run.path), lines),
         report=to_location(run.store / _REPORT_FILE) if (run.path / _REPORT_FILE).is_file() else "",
         exported_step=exported_step,
         best_step=best.step if best and checkpoints[-1].score is not None else None,
         kept_ratio=record.kept_ratio if record else None,
         outcome=outcome,
-        output=format_output(attempts[-1].settings),
+        output=format_output(attempts[-1].load_config()),
         is_reward_model=bool(export and has_score_head(read_json(export / "config.json").get("architectures"))),
         can_evaluate=not find_evaluation_problem(run.path),
     )

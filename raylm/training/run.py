@@ -15,6 +15,7 @@ from raylm.data.snapshots.objects import LoadedConfig
 from raylm.runs.control import stop_on_signals
 from raylm.runs.events import Activity, Phase, PhaseStart, append_event
 from raylm.runs.naming import claim_output
+from raylm.runs.run_dir import record_locations
 from raylm.runs.storage import keep_history_stored
 from raylm.runs.trackers.uploader import send_metrics
 from raylm.storage.urls import hide_secrets
@@ -71,6 +72,7 @@ def run_training(loaded: LoadedConfig[TrainConfig], *, owns_process: bool = Fals
                 run.resolved, run.dir.start, run.scratch, run=run.dir, always_on_ray=loaded.trains_on_ray_dataset
             )
             if is_finished(run, data, loaded.objects):
+                record_locations(run.dir, run.config)
                 return report_finished_run(run.dir)
 
             with _hold_checked_node(run, resources) as resources:

@@ -41,6 +41,7 @@ class SweepData:
         samples: Samples,
         scratch: Path,
         plan_trial: PlanTrial = lambda *sample: None,
+        batch_size: int | None = None,
         *,
         always_on_ray: bool = False,
     ) -> None:
@@ -49,6 +50,7 @@ class SweepData:
         Args:
             samples: The trials from `TrialConfigs.check`.
             scratch: A temporary folder for the prepared data.
+            batch_size: What `global_batch_size=auto` stood for in earlier trials.
             always_on_ray: See `prepare_data`.
 
         Raises:
@@ -59,13 +61,13 @@ class SweepData:
         self._always_on_ray = always_on_ray
         self._datasets: dict[str, PreparedData] = {}
         self._first_settings, _ = samples[0]
-        self.batch_size: int | None = None
+        self.batch_size = batch_size
         """The smallest `auto` batch size among the samples. All trials share it, so that searching over datasets
         doesn't vary the batch size too."""
         self._num_epochs = 0.0
         """The epoch count that replaces `auto` in every trial when the batch size is searched. Otherwise, larger
         batches would get more epochs."""
-        varies_batch_size = len({resolved.config.training.global_batch_size for _, resolved in samples}) > 1
+        varies_batch_size = len({settings.get("training.global_batch_size") for settings, _ in samples}) > 1
         self._scored_rows = ""
         self._parents = {model.name: model for _, run in samples for model in run.parents.values() if model.run}
         for parent in self._parents.values():  # not linked into each trial, which would bloat a copy of the sweep
@@ -79,7 +81,7 @@ class SweepData:
             if data is None:
                 with watch_run(scratch / key):
                     data = prepare_data(resolved, scratch / key, scratch, always_on_ray=always_on_ray)
-            if config.training.global_batch_size == "auto":
+            if config.training.global_batch_size == "auto" and not batch_size:
                 self.batch_size = min(data.steps.batch_size, self.batch_size or data.steps.batch_size)
             if varies_batch_size and config.training.num_epochs == "auto":
                 with_auto_batch = config.replace({"training.global_batch_size": "auto"})

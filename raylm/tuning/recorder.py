@@ -32,6 +32,7 @@ from raylm.tuning.trainable import TrialDivergedError, TrialFailedError
 from raylm.tuning.trial_configs import TrialConfigs
 from raylm.tuning.trials import TRIAL_FILE, Trial, TuneResult, find_best, read_trials, write_trial
 from raylm.utils.display import ProgressLine
+from raylm.version import __version__
 
 logger = logging.getLogger(__name__)
 
@@ -79,7 +80,10 @@ class TrialRecorder(JsonLoggerCallback):
         for name, digest in fingerprint.items():
             if any(trial.reports and trial.fingerprint.get(name) != digest for trial in self.trials.values()):
                 problem = "has changed since the earlier trials, so their scores no longer apply."
-                raise DataError(name, problem, "Restore it, or start a new sweep with another output.")
+                remedy = "Restore it, or start a new sweep with another output."
+                for version in {trial.version for trial in self.trials.values()} - {__version__}:
+                    remedy += f" If you changed nothing, continue with raylm {version}, which tokenized it differently."
+                raise DataError(name, problem, remedy)
 
     def __getstate__(self) -> dict[str, object]:
         return {}  # Tune pickles its callbacks, but never needs them back

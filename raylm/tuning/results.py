@@ -21,7 +21,7 @@ from raylm.optim.registry import is_own_optimizer
 from raylm.runs.attempts import read_attempts
 from raylm.runs.best import BEST, follow_best, link_best
 from raylm.runs.checkpoints.layout import find_checkpoint, find_newest_step, list_checkpoints, remove_checkpoint
-from raylm.runs.run_dir import RunDir
+from raylm.runs.run_dir import RunDir, record_locations
 from raylm.storage.files import write_atomically
 from raylm.storage.filesystem import get_scheme
 from raylm.storage.remote_path import delete_path, parse_path, retry, to_location
@@ -201,11 +201,12 @@ def _add_best(result: SweepResult, configs: TrialConfigs, trial: Trial, report: 
     heading = f"# The best trial: {trial.number}, {report.value:.6g} at step {report.step}.\n"
     run = configs.dir.claim_trial(trial.number)
     best_step = configs.select_best_step(configs.merge(trial.settings))
-    config = make_inputs_absolute(configs.merge(trial.settings | best_step))
+    config = make_inputs_absolute(configs.earlier.keep_defaults(configs.merge(trial.settings | best_step)))
     if attempts := read_attempts(run.path):  # outside the sweep, `auto` could pick another batch size or epoch count
-        chosen = attempts[-1].settings["training"]
-        num_epochs = chosen["num_epochs"] if "training.global_batch_size" in configs.config.space else None
-        config = config.replace_auto(global_batch_size=chosen["global_batch_size"], num_epochs=num_epochs)
+        record_locations(run, config)  # the sweep may have moved since this trial ended
+        chosen = attempts[-1].load_config().training
+        num_epochs = chosen.epoch_limit if "training.global_batch_size" in configs.config.space else None
+        config = config.replace_auto(global_batch_size=chosen.batch_size, num_epochs=num_epochs)
     write_atomically(path, heading + dump_yaml(config))
     best_config = configs.dir.upload(path)
     link_best(configs.dir.store, run.path.relative_to(configs.dir.path).as_posix())

@@ -8,7 +8,7 @@ from pydantic_core import to_jsonable_python
 from raylm.cluster.ray_jobs import make_job_paths_relative
 from raylm.config.base import flatten, list_object_names, map_texts
 from raylm.config.search_space import flatten_overrides
-from raylm.config.sweep import SweepConfig
+from raylm.config.sweep import SearchConfig, SweepConfig
 from raylm.errors import ConfigError
 from raylm.runs.changes import list_changes
 from raylm.storage.urls import hide_secrets
@@ -69,4 +69,6 @@ def _normalize(config: SweepConfig) -> dict[str, object]:
     shared = map_texts(to_jsonable_python(_merge_shared_settings(config)), remove_fingerprint)
     shared = {key: value[0] if isinstance(value, list) and len(value) == 1 else value for key, value in shared.items()}
     settings = config.model_dump(mode="json", exclude={"base", "set"}) | shared
+    if isinstance(config.search, SearchConfig):
+        settings["search"]["name"] = config.search_name
     return flatten(make_job_paths_relative(hide_secrets(settings)))

@@ -14,8 +14,8 @@ from typing import Any
 
 from raylm.cluster.connection import connect_to_ray, connect_when_needed, would_start_ray
 from raylm.cluster.placement import list_nodes
-from raylm.cluster.ray_jobs import check_shared_folder, exclude_from_uploads, make_job_paths_relative
-from raylm.config.load import Overrides, load_config, to_yaml
+from raylm.cluster.ray_jobs import check_shared_folder, exclude_from_uploads
+from raylm.config.load import Overrides, load_config
 from raylm.config.search_space import flatten_overrides
 from raylm.config.shared import RunConfig
 from raylm.config.sweep import SweepConfig
@@ -25,7 +25,6 @@ from raylm.data.snapshots.objects import DataObject, LoadedConfig, load_with_obj
 from raylm.errors import ConfigError, RaylmError, RunDirError, StorageError
 from raylm.runs.control import on_first_signal, warn_if_stop_is_short
 from raylm.runs.run_dir import RunDir
-from raylm.storage.files import write_atomically
 from raylm.storage.filesystem import get_scheme, join_url
 from raylm.storage.locks import is_locked, work_folder
 from raylm.storage.remote_path import list_names
@@ -42,6 +41,7 @@ from raylm.tuning.resources import (
 from raylm.tuning.results import SweepResult, finish_sweep
 from raylm.tuning.resume import check_functions, check_same_sweep
 from raylm.tuning.sweep_dir import MARKER, SWEEP_FILE, SweepDir
+from raylm.tuning.sweep_file import keep_search, read_sweep_file, write_sweep_file
 from raylm.tuning.trial_configs import Samples, TrialConfigs, inherit_metric, read_base
 from raylm.tuning.trials import read_trials
 from raylm.utils.formatting import format_labeled
@@ -208,7 +208,7 @@ def resume_same_sweep(config: SweepConfig, *, retry_failed: bool) -> SweepResult
     config = inherit_metric(config)
     with _open_sweep(config.output) as (sweep_dir, original):
         changes = {"base": read_base(config), "metric": config.metric or original.metric}  # chosen on the first run
-        return _resume(sweep_dir, original, config.replace(changes), retry_failed=retry_failed)
+        return _resume(sweep_dir, original, keep_search(config.replace(changes), original), retry_failed=retry_failed)
 
 
 def resume_sweep(sweep_dir: str | os.PathLike[str], *overrides: Overrides, retry_failed: bool = False) -> SweepResult:
@@ -223,7 +223,7 @@ def resume_sweep(sweep_dir: str | os.PathLike[str], *overrides: Overrides, retry
     """
     with _open_sweep(os.fspath(sweep_dir)) as (opened, original):
         # Accept in-memory datasets in the overrides, so that `check_same_sweep` can report them as changed settings.
-        resumed = load_with_objects(SweepConfig, opened.path / SWEEP_FILE, *overrides).config
+        resumed = load_with_objects(SweepConfig, read_sweep_file(opened.path), *overrides).config
         return _resume(opened, original, resumed, retry_failed=retry_failed)
 
 
@@ -234,8 +234,9 @@ def _open_sweep(location: str) -> Iterator[tuple[SweepDir, SweepConfig]]:
     if not (store / SWEEP_FILE).is_file() or not (store / MARKER).is_file():
         raise RunDirError(str(store), "contains no sweep.", "Pass a sweep's directory.")
     with sweep_dir.open():
-        read_trials(sweep_dir.path)  # reject an incompatible format before its settings cause a confusing error
-        yield sweep_dir, load_config(SweepConfig, sweep_dir.path / SWEEP_FILE)
+        with _name_file_in_errors(str(store / SWEEP_FILE)):
+            original = load_config(SweepConfig, read_sweep_file(sweep_dir.path))
+        yield sweep_dir, original
 
 
 def _resume(sweep_dir: SweepDir, original: SweepConfig, resumed: SweepConfig, *, retry_failed: bool) -> SweepResult:
@@ -322,7 +323,7 @@ def _run(
             check_trial_nodes(runs, resources, scratch)
             machines = find_trial_machines(runs[0], resources)
             planner = TrialPlanner(configs, machines)
-            data = SweepData(samples, scratch, planner.plan, always_on_ray=always_on_ray)
+            data = SweepData(samples, scratch, planner.plan, configs.earlier.batch_size, always_on_ray=always_on_ray)
             configs.note_batch_size(data.batch_size)
             logger.info("%s", format_labeled([("sweep", describe_search(configs))]))
             fitted = [configs.build(0, settings) for settings, _ in samples]
@@ -340,9 +341,7 @@ def _run(
                 configs.dir.check_unused()  # object storage has no lock
             configs.dir.take_over()  # only now that all checks have passed
             recorder = load_trials()
-        tree = config.model_dump(mode="json", exclude_unset=True) | {"metric": configs.metric, "mode": config.mode}
-        write_atomically(configs.dir.path / SWEEP_FILE, to_yaml(make_job_paths_relative(tree)))
-        configs.dir.upload(configs.dir.path / SWEEP_FILE)
+        write_sweep_file(configs.dir, config, configs.metric)
         logger.info("%s: ranking trials by %s, running %d at a time", configs.dir.store, configs.metric, concurrency)
         warn_if_stop_is_short()
         try:

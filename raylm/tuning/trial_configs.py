@@ -14,7 +14,7 @@ from typing import Any
 from raylm.cluster.connection import would_start_ray
 from raylm.cluster.ray_jobs import make_job_paths_relative
 from raylm.config.base import Mark, attach_objects, flatten_settings, read_scalars
-from raylm.config.load import check_key, load_config, read_yaml
+from raylm.config.load import check_key, load_config, read_yaml, update_setting_names
 from raylm.config.metrics import TASK_SCORE
 from raylm.config.migration import refuse_other_tool
 from raylm.config.names import map_marked
@@ -32,6 +32,7 @@ from raylm.runs.untrusted import check_locations
 from raylm.storage.absolute_paths import make_path_absolute
 from raylm.storage.filesystem import get_scheme
 from raylm.training.resolve import ResolvedRun, resolve, resolve_with_tokenizer
+from raylm.tuning.earlier_trials import EarlierTrials
 from raylm.tuning.resources import count_local_cpus
 from raylm.tuning.space import (
     AUTO_BATCH_SIZE_KEY,
@@ -77,6 +78,7 @@ def read_base(config: SweepConfig) -> dict[str, Any]:
     if isinstance(config.base, str):
         base: dict[str, Any] = read_scalars(read_yaml(Path(config.base)), {Any})
         where = config.base
+        update_setting_names(TrainConfig, base, where)
     else:
         base = config.base
         where = "base"
@@ -114,14 +116,15 @@ class TrialConfigs:
         self._base = flatten_overrides(self.config.base)
         self.working_dir: str = make_job_paths_relative(os.getcwd())
         self._checked: dict[str, ResolvedRun] = {}
-        self._commits: dict[str, str] = {}
+        self.earlier = EarlierTrials()
         self._auto_workers: dict[str, int] = {}
         is_left_over = sweep_dir.uri and not sweep_dir.has_trials()  # the working copy of a deleted sweep
         earlier = {} if is_left_over else read_trials(sweep_dir.path)
         for number, trial in earlier.items():
             check_locations(sweep_dir.locate_trial(number).store, dict(trial.settings), named=self.config)
             for attempt in read_attempts(self.trial_dir(number)):
-                self._commits |= attempt.commits
+                self.earlier.add(trial.settings, attempt)
+        self._commits = dict(self.earlier.commits)
         self._check_keys()
         self.config = inherit_metric(self.config)
         self._set = self.config.set
@@ -255,11 +258,12 @@ class TrialConfigs:
         if resources.gpus_per_worker is not None:
             managed["cluster.use_gpu"] = resources.gpus_per_worker > 0
         try:
-            return load_config(TrainConfig, self._base, {**self._set, **settings, **managed})
+            config = load_config(TrainConfig, self._base, {**self._set, **settings, **managed})
         except ConfigError as error:  # `merge` has checked the other settings
             raise ConfigError(
                 f"trial with {format_settings(settings)}, resources", error.problem, error.remedy
             ) from None
+        return self.earlier.keep_choices(config, settings)
 
     def has_auto_workers(self, settings: Mapping[str, Any]) -> bool:
         """Returns whether a trial's number of workers is left to `auto`. A fraction of a GPU means a single worker."""

@@ -5,23 +5,24 @@ trial that's killed repeats the steps and reports since its last one. But a tria
 complete, so the best trial that has ended always has its weights.
 """
 
+import json
 import math
 import statistics
 from collections import Counter
 from collections.abc import Collection, Iterable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Literal
-
-from pydantic import TypeAdapter, ValidationError
 
 from raylm.config.metrics import is_batch_metric
 from raylm.config.sweep import LEARNING_RATE_KEY
 from raylm.errors import RunDirError
-from raylm.runs.attempts import FORMAT, OTHER_FORMAT_PROBLEM, OTHER_FORMAT_REMEDY
 from raylm.runs.run_dir import CONFIG_FILE, MARKER
 from raylm.storage.files import write_atomically
+from raylm.stored.changes import FORMAT
+from raylm.stored.reader import Stored, check_format
 from raylm.tuning.space import Settings, read_positive_number
+from raylm.version import __version__
 
 TRIALS_FOLDER = "trials"
 TRIAL_FILE = "trial.json"
@@ -82,6 +83,7 @@ class Trial:
     fingerprint: dict[str, str] = field(default_factory=dict)
     working_dir: str = "."
     sweep_s: float = 0.0
+    version: str = __version__
     format: int = FORMAT
 
     @property
@@ -113,7 +115,7 @@ class Trial:
         self.reports = [report for report in self.reports if report.step <= step]
 
 
-_TRIAL = TypeAdapter(Trial)
+_TRIAL = Stored("trial", Trial)
 
 
 def locate_trial(sweep_dir: Path, number: int) -> Path:
@@ -124,10 +126,11 @@ def locate_trial(sweep_dir: Path, number: int) -> Path:
 def write_trial(sweep_dir: Path, trial: Trial) -> None:
     """Writes trial.json, creating the run directory if needed. Raises RunDirError if either can't be written."""
     folder = locate_trial(sweep_dir, trial.number)
+    current = replace(trial, version=__version__, format=FORMAT)
     try:
         folder.mkdir(parents=True, exist_ok=True)
         (folder / MARKER).touch()
-        write_atomically(folder / TRIAL_FILE, _TRIAL.dump_json(trial, indent=1))
+        write_atomically(folder / TRIAL_FILE, _TRIAL.adapter.dump_json(current, indent=1))
     except OSError as error:
         remedy = f"Fix this, then continue with raylm sweep --resume {sweep_dir}."
         raise RunDirError(str(folder), f"can't be written: {error.strerror}.", remedy) from None
@@ -136,14 +139,13 @@ def write_trial(sweep_dir: Path, trial: Trial) -> None:
 def read_trial(folder: Path) -> Trial:
     """Reads a run directory's trial.json. Raises RunDirError if it's damaged or has another format."""
     try:
-        trial = _TRIAL.validate_json((folder / TRIAL_FILE).read_bytes())
-    except (ValidationError, FileNotFoundError):
+        tree = dict(json.loads((folder / TRIAL_FILE).read_bytes()))
+        check_format(tree, folder)
+        return _TRIAL.parse(tree)
+    except (ValueError, TypeError, FileNotFoundError):
         raise RunDirError(
             str(folder / TRIAL_FILE), "is damaged or missing.", "Delete its folder to repeat the trial."
         ) from None
-    if trial.format != FORMAT:
-        raise RunDirError(str(folder), OTHER_FORMAT_PROBLEM, OTHER_FORMAT_REMEDY)
-    return trial
 
 
 def read_trials(sweep_dir: Path) -> dict[int, Trial]:

@@ -52,6 +52,7 @@ class RateWalk(Searcher):
         combinations: dict[str, list[Settings]] = {}
         for point in configs.build_grid():
             start = read_suggestion(point, configs.config.searched_keys)  # as it will come back from trial.json
+            start[LEARNING_RATE_KEY] = _find_first_rate(start, trials)
             combinations.setdefault(_identify(remove_seed(start)), []).append(start)
         self._combinations = list(combinations.values())
 
@@ -111,6 +112,14 @@ class RateWalk(Searcher):
             return math.inf
         _, cost = compute_cost(seeds, self.metric, self.mode)
         return cost
+
+
+def _find_first_rate(start: Settings, trials: Mapping[int, Trial]) -> float:
+    """Returns the rate that a combination's walk began with, since the default may have changed."""
+    for _, trial in sorted(trials.items()):
+        if remove_seed(trial.settings) | {LEARNING_RATE_KEY: start[LEARNING_RATE_KEY]} == remove_seed(start):
+            return trial.settings[LEARNING_RATE_KEY]
+    return start[LEARNING_RATE_KEY]
 
 
 def _scale(starts: Sequence[Settings], power: int) -> list[Settings]:

@@ -102,7 +102,7 @@ def test_a_new_setting_needs_only_its_mark(tmp_path: Path, monkeypatch: pytest.M
     config = make_inputs_absolute(load_config(WithPlugins, REQUIRED, {"plugins": plugins}))
     stored = dump_stored_settings(config)
     assert stored["plugins"] == [{"hook": f"{code}:run", "table": None}, {"hook": None, "table": str(table)}]
-    assert changes.normalize_settings(stored)["plugins.0.hook"] == "plugin.py:run"
+    assert changes.normalize_settings(stored)["plugins"][0]["hook"] == "plugin.py:run"
     assert list_worker_inputs(config) == [str(table), str(code)]
     before = digest_code(config)["plugins"]
     code.write_text("def run(): return 1")

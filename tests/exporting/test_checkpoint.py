@@ -146,7 +146,7 @@ def test_every_epoch_can_be_kept_and_exported_next_to_the_final_model(
     train(configure_sft(tiny_model_dir, run.path), [*settings, *advice, "num_epochs=4"])
     train(configure_sft(tiny_model_dir, tmp_path / "short"), [*settings, "num_epochs=2"])
     assert list_saved_steps(run.path) == [2, 4, 6, 8]
-    assert run.read_config().checkpoint.keep_last is None
+    assert run.read_evaluation_settings().checkpoint.keep_last is None
     final = {file: file.read_bytes() for folder in (run.export, run.adapter) for file in folder.glob("*")}
 
     output = run.path / "step-4" if method == "lora" else tmp_path / "epochs/second"

@@ -71,7 +71,7 @@ def test_a_runs_data_gets_the_limit_that_auto_stood_for(tiny_model_dir: Path, tm
     (run / "config.yaml").write_text(dump_yaml(config))
     used = load_config(TrainConfig, config, ["rollout.max_tokens=4096"])
     append_attempt(run, Attempt(0, 0, 1, used.model_dump(mode="json"), {}))
-    record_settings(RunDir(run).read_config(), []).write(run / "export")
+    record_settings(RunDir(run).read_evaluation_settings(), []).write(run / "export")
     settings = {"model": run, "output": tmp_path / "out.jsonl"}
     assert check_generation(GenerateConfig(data=data, **settings)).config.max_tokens == 4096
     assert check_generation(GenerateConfig(prompts=["hi"], **settings)).config.max_tokens == 1024

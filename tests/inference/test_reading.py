@@ -22,7 +22,7 @@ from raylm.inference.plan import EnginePlan
 from raylm.inference.reading import read_like_run
 from raylm.models.files.export_record import find_record
 from raylm.models.tokenizer import load_tokenizer
-from raylm.runs.attempts import Attempt, append_attempt
+from raylm.runs.attempts import ATTEMPT, Attempt, append_attempt
 from raylm.runs.run_dir import HELD_OUT_FILE, MARKER, RunDir
 from raylm.training.data.datasets import prepare_data
 from raylm.training.resolve import resolve, resolve_with_tokenizer
@@ -231,9 +231,9 @@ def test_a_runs_settings_have_the_defaults_that_it_chose(train: Train) -> None:
     Path("a.csv").write_text(REVIEW)
     train("data=a.csv", "objective=grpo", REWARDS)
     attempt = json.loads(Path("run/attempts.jsonl").read_text())
-    attempt["settings"]["rollout"]["max_tokens"] = 4096
-    append_attempt(Path("run"), Attempt.from_json(attempt))
-    assert RunDir(Path("run").absolute()).read_config().rollout.max_tokens == 4096
+    attempt["settings"]["rollout"]["max_tokens"] = 77
+    append_attempt(Path("run"), ATTEMPT.parse(attempt))
+    assert RunDir(Path("run").absolute()).read_evaluation_settings().rollout.max_tokens == 77
 
 
 def test_choices_stay_text() -> None:
@@ -256,7 +256,7 @@ def test_image_settings_follow_the_run(train: Train) -> None:
     assert beside.columns == {"images": ()}
     assert beside.image_folder is None
     Path("run", HELD_OUT_FILE).touch()
-    run = RunDir(Path("run").absolute()).read_config()
+    run = RunDir(Path("run").absolute()).read_evaluation_settings()
     assert run.data.eval[0].columns == {"images": ()}
 
 

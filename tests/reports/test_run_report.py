@@ -59,12 +59,14 @@ def finished(tiny_model_dir: Path, tmp_path: Path) -> Path:
         "rows": 30,
         "used": 24,
         "rejected": {"too_long": 4, "no_loss": 2},
+        "for_evaluation": 0,
+        "omitted": {},
         "sequences": 24,
         "tokens": 4000,
         "loss_tokens": 1000,
         "sources": [
-            {"path": "a|b<i>.json", "rows": 20, "used": 16, "tokens": 3000},
-            {"path": "c.json", "rows": 10, "used": 8, "tokens": 1000},
+            {"path": "a|b<i>.json", "rows": 20, "used": 16, "tokens": 3000, "dropped_tokens": 0, "rejected": {}},
+            {"path": "c.json", "rows": 10, "used": 8, "tokens": 1000, "dropped_tokens": 0, "rejected": {}},
         ],
         "num_steps": plan.num_steps,
     }

@@ -16,6 +16,7 @@ LAYERS = [
     ("utils",),
     ("cluster", "user_code"),
     ("storage",),
+    ("stored",),
     ("config",),
     ("optim",),
     ("models",),

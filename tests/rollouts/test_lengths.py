@@ -9,7 +9,6 @@ from raylm.config.load import load_config
 from raylm.config.sweep import SweepConfig
 from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError
-from raylm.runs.attempts import pin_defaults
 from raylm.runs.run_dir import dump_stored_settings
 from raylm.training.preflight import check_run
 from raylm.tuning.sweep_dir import SweepDir
@@ -54,7 +53,7 @@ def test_a_long_prompt_gets_room_and_a_resumed_run_keeps_its_lengths(tmp_path: P
     assert max_tokens == 1024
     assert max_seq_len > 5000 + max_tokens
     earlier = check_run(load(tmp_path / "model", "max_tokens=100")).config
-    assert choose_lengths(pin_defaults(config, make_attempt(earlier))) == (100, 612)
+    assert choose_lengths(make_attempt(earlier).keep_choices(config)) == (100, 612)
 
 
 def test_a_thinking_model_gets_longer_completions_unless_thinking_is_off(tmp_path: Path) -> None:

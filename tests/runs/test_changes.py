@@ -7,7 +7,7 @@ from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.runs.attempts import Attempt
 from raylm.runs.changes import MAY_CHANGE, list_changes, matches
-from raylm.runs.run_dir import dump_stored_settings
+from raylm.runs.run_dir import dump_used_settings
 
 GRPO = {
     "training.method": "full",
@@ -25,7 +25,7 @@ MAPPINGS = (
 
 
 def record(*overrides: str) -> Attempt:
-    return Attempt(0, 0, 1, dump_stored_settings(load_config(TrainConfig, GRPO, overrides)), {})
+    return Attempt(0, 0, 1, dump_used_settings(load_config(TrainConfig, GRPO, overrides)), {})
 
 
 def test_each_pattern_names_a_real_setting() -> None:

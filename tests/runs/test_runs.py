@@ -71,7 +71,7 @@ def test_differences_are_listed_with_the_runs_that_have_each_value(tmp_path: Pat
         "c": "optimizer: {learning_rate: 0.0001}\ndata: {train: [{path: y.json, weight: 1}]}",
     }.items():
         (tmp_path / name).mkdir()
-        (tmp_path / name / "config.yaml").write_text(settings)
+        (tmp_path / name / "config.yaml").write_text(f"model: m\n{settings}")
     differences = compare_runs([tmp_path / name for name in "abc"])
     assert format_differences("abc", differences) == [
         "optimizer.learning_rate",

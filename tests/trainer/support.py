@@ -23,7 +23,7 @@ from raylm.runs.attempts import Attempt
 from raylm.runs.checkpoints.layout import list_checkpoints, read_meta
 from raylm.runs.checkpoints.reader import SavedState
 from raylm.runs.checkpoints.state import TensorRange
-from raylm.runs.run_dir import MARKER, RunDir, dump_stored_settings
+from raylm.runs.run_dir import MARKER, RunDir, dump_used_settings
 from raylm.storage.cache import Cache
 from raylm.trainer.job import Report, WorkerJob
 from raylm.trainer.main import train_worker
@@ -120,7 +120,7 @@ def make_config(model: Path, run_dir: Path, *overrides: str) -> TrainConfig:
 
 def make_attempt(config: TrainConfig) -> Attempt:
     """Returns the first attempt of a run, without its data."""
-    return Attempt(0, 0, 1, dump_stored_settings(config), fingerprint_inputs(config))
+    return Attempt(0, 0, 1, dump_used_settings(config), fingerprint_inputs(config))
 
 
 def load_module(config: TrainConfig, device: torch.device, precision: str) -> LossModule:

@@ -4,7 +4,6 @@ from pathlib import Path
 
 import pytest
 
-from raylm.runs.attempts import pin_defaults
 from raylm.training.data.datasets import prepare_data
 from raylm.training.resolve import resolve, resolve_lengths
 from tests.data.support import chat, write_rows
@@ -52,7 +51,7 @@ def test_text_has_short_chunks_by_default_while_conversations_stay_whole(
 
 def test_a_resumed_run_may_spell_out_the_default_length(long_model: Path) -> None:
     first = resolve_lengths(make_config(long_model, Path("run"), AUTO))
-    resumed = pin_defaults(make_config(long_model, Path("run"), "data.max_seq_len=4096"), make_attempt(first))
+    resumed = make_attempt(first).keep_choices(make_config(long_model, Path("run"), "data.max_seq_len=4096"))
     assert resumed.data.chunk_len == 1024
 
 

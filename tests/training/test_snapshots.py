@@ -17,7 +17,7 @@ from raylm.data.snapshots.objects import load_with_objects
 from raylm.errors import CheckpointError, DataError, RunDirError
 from raylm.runs.attempts import Attempt, append_attempt, read_attempts
 from raylm.runs.checkpoints.layout import META_FILE, CheckpointMeta
-from raylm.runs.run_dir import MARKER, RunDir, begin_run, delete_run, dump_stored_settings, open_run_dir
+from raylm.runs.run_dir import MARKER, RunDir, begin_run, delete_run, dump_used_settings, open_run_dir
 from raylm.storage.locks import lock_file
 from raylm.training.resolve import make_paths_absolute
 from raylm.training.snapshots import snapshot_into_run
@@ -46,7 +46,7 @@ def start(run_dir: Path | str, data: Any, overrides: Any = (), *, is_refused: bo
             raise DataError("a row", "is bad.")
         begin_run(config, run)
         origin = None if config.training.resume == "auto" else config.training.resume
-        append_attempt(run.path, Attempt(0, 0, 1, dump_stored_settings(config), {}, origin=origin))
+        append_attempt(run.path, Attempt(0, 0, 1, dump_used_settings(config), {}, origin=origin))
         (run.path / "metrics.jsonl").write_text('{"step": 1, "train/loss": 1.0}\n')
     return "".join(row["text"] for row in read_dataset(config.data.train[0].path))
 

@@ -48,13 +48,6 @@ def test_a_folder_that_cannot_be_written_is_named(tmp_path: Path) -> None:
         write_trial(tmp_path, Trial(0, {}))
 
 
-def test_a_trial_in_another_format_is_refused(tmp_path: Path) -> None:
-    write_trial(tmp_path, Trial(0, {}, format=0))
-    with pytest.raises(RunDirError) as caught:
-        read_trials(tmp_path)
-    assert caught.value.where == str(tmp_path / "trials/0000")
-
-
 def test_tune_sees_a_reports_metrics_and_position() -> None:
     result = TrialReport(2, 0.5, 50, 16, 3.0, {"b": 7}).to_result("a")
     assert result == {"a": 0.5, "b": 7, "step": 2, "progress": 50, "tokens": 16, "time_this_iter_s": 3.0}

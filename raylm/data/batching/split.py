@@ -32,10 +32,12 @@ class HeldOutRows:
         limit: Rows with a lower hash are held out.
         instructions: uint64, the hashes of fixed instructions. A row's first other prefix decides, or all rows with the
             instruction would be on one side.
+        ratio: `data.eval_ratio` as a number.
     """
 
     limit: int
     instructions: np.ndarray
+    ratio: float
 
     def get_hashes(self, table: TokenTable) -> np.ndarray:
         """Returns (n,) uint64: the hash that decides each sequence's side."""
@@ -68,7 +70,7 @@ def select_held_out(
         sample: The rows in which to look for fixed instructions, if not `first`.
     """
     ratio = resolve_ratio(ratio, len(np.unique(first.rows)))
-    rule = HeldOutRows(int(ratio * _NUM_HASHES), _find_fixed_instructions(sample or first, ratio))
+    rule = HeldOutRows(int(ratio * _NUM_HASHES), _find_fixed_instructions(sample or first, ratio), ratio)
     evaluated = first
     lowest = _NUM_HASHES - 2
     highest = 0

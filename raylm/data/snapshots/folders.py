@@ -24,12 +24,14 @@ from raylm.errors import DataError
 from raylm.storage.filesystem import as_data_error, format_path, get_basename, join_url
 from raylm.storage.locks import work_folder
 from raylm.storage.remote_path import delete_path, list_names, parse_path, write_file
+from raylm.stored.reader import Stored
 
 logger = logging.getLogger(__name__)
 
 SNAPSHOTS_FOLDER = "datasets"
 _SNAPSHOT_NAME = re.compile(r"[a-z]+-\d+-(?P<digest>[0-9a-f]{16})")
 _MANIFEST = "_MANIFEST"
+_TYPED_VALUES = Stored("typed values", list[tuple[list[str], str]])
 _TYPED = "_TYPED"
 _WORK = "copying"
 
@@ -157,7 +159,7 @@ def read_typed_values(path: str) -> dict[tuple[str, ...], str]:
     if not find_digest(path) or _TYPED not in _list_names(path):
         return {}
     with as_data_error(path, "read"):
-        return {tuple(keys): text for keys, text in json.loads((parse_path(path) / _TYPED).read_bytes())}
+        return {tuple(keys): text for keys, text in _TYPED_VALUES.read(parse_path(path) / _TYPED)}
 
 
 def count_needed_rows(max_rows: int | None, sample: float) -> int | None:

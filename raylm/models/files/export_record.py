@@ -11,7 +11,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from pydantic import PositiveInt, TypeAdapter, ValidationError
+from pydantic import PositiveInt
 
 from raylm.config.data import ColumnNames
 from raylm.config.inference import InferenceConfig
@@ -29,6 +29,7 @@ from raylm.models.template_defaults import (
 from raylm.storage.files import write_atomically
 from raylm.storage.filesystem import get_basename
 from raylm.storage.remote_path import AnyPath, parse_path
+from raylm.stored.reader import Stored
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
@@ -95,7 +96,7 @@ class ExportRecord:
 
     def write(self, folder: Path) -> None:
         """Writes the file into the folder of a model or adapter."""
-        write_atomically(folder / RECORD_FILE, json.dumps(_SCHEMA.dump_python(self, mode="json")))
+        write_atomically(folder / RECORD_FILE, json.dumps(_RECORD.adapter.dump_python(self, mode="json")))
 
     def is_outdated(self, newest_step: int) -> bool:
         """Returns whether training went on after the export, given the step of the run's newest checkpoint."""
@@ -130,7 +131,7 @@ class ExportRecord:
         return self.dtype_ratios.get(dtype, 1.0) < MIN_KEPT_RATIO <= (self.kept_ratio or 0.0)
 
 
-_SCHEMA = TypeAdapter(ExportRecord)
+_RECORD = Stored("export record", ExportRecord)
 
 
 def find_record(model: str | AnyPath, revision: str | None = None, *, where: str = "") -> ExportRecord:
@@ -139,8 +140,8 @@ def find_record(model: str | AnyPath, revision: str | None = None, *, where: str
         model = parse_path(fetch_model(model, revision, weights=False) if is_hub_id(model) else model)
     file = model / RECORD_FILE
     try:
-        return _SCHEMA.validate_json(file.read_bytes()) if file.is_file() else ExportRecord()
-    except ValidationError:
+        return _RECORD.read(file) if file.is_file() else ExportRecord()
+    except ValueError:
         remedy = "Export it again, or delete that file and set rope, columns and template as in training."
         raise ModelError(where or str(model), f"has an invalid {RECORD_FILE}.", remedy) from None
 

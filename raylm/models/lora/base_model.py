@@ -14,7 +14,9 @@ from raylm.models.files.weight_sample import sample_weights
 from raylm.storage.endpoints import explain_unnamed, is_named
 from raylm.storage.filesystem import format_path, get_scheme
 from raylm.storage.remote_path import AnyPath, parse_path
+from raylm.stored.reader import Stored
 
+_BASE_WEIGHTS = Stored("base weights", dict[str, list[float]])
 BASE_FILE = "base_weights.json"
 _NUM_VALUES = 32
 _RELATIVE_ERROR = 2**-8 + 2**-10  # rounding to bf16 and to fp16
@@ -61,7 +63,7 @@ def check_adapter_base(adapter: AnyPath, base: BaseSample, where: str) -> None:
     if base.run_started and base.run_started == find_record(adapter).started:
         remedy = "Use that model alone, or the adapter with the run's base model."
         raise ModelError(where, f"is already merged into {base.model}.", remedy)
-    for name, recorded in read_json(adapter / BASE_FILE).items():
+    for name, recorded in _BASE_WEIGHTS.parse(read_json(adapter / BASE_FILE)).items():
         pairs = zip(recorded, base.weights.get(name, ()), strict=False)
         if any(abs(old - new) > _RELATIVE_ERROR * abs(old) + _ABSOLUTE_ERROR for old, new in pairs):
             original = read_json(adapter / "adapter_config.json").get("base_model_name_or_path")

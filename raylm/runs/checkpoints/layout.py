@@ -16,8 +16,10 @@ from dataclasses import dataclass, field
 from typing import Any, cast
 
 from raylm.errors import CheckpointError, ModelError
-from raylm.runs.attempts import FORMAT, OTHER_FORMAT_PROBLEM, OTHER_FORMAT_REMEDY, Attempt
+from raylm.runs.attempts import Attempt
 from raylm.storage.remote_path import AnyPath, PathT, RemotePath, to_location
+from raylm.stored.changes import FORMAT
+from raylm.stored.reader import Stored, check_format
 from raylm.utils.display import shorten_paths
 from raylm.utils.threads import map_in_threads
 from raylm.version import __version__
@@ -55,6 +57,7 @@ class CheckpointMeta:
         attempts: The attempts that produced it, in order, including any from the run this one started from.
         window_start: Where the next step's data begins, or an earlier window (`WindowStart`).
         epoch: Number of complete epochs. It tells whether a run of estimated length has steps left.
+        new_names: A tensor's name in the files -> its name today, if it was renamed (stored/changes.py).
     """
 
     step: int
@@ -68,6 +71,10 @@ class CheckpointMeta:
     attempts: Sequence[Attempt] = ()
     window_start: Sequence[int] = ()
     epoch: int = 0
+    new_names: dict[str, str] = field(default_factory=dict)
+
+
+_META = Stored("checkpoint", CheckpointMeta)
 
 
 def list_checkpoint_folders(root: PathT) -> list[PathT]:
@@ -118,16 +125,17 @@ def find_checkpoint(root: PathT, step: int | str) -> PathT:
 
 
 def read_meta(path: AnyPath) -> CheckpointMeta:
-    """Reads checkpoint.json. Raises CheckpointError if the checkpoint is missing, incomplete or has another format."""
+    """Reads checkpoint.json. Raises CheckpointError if the checkpoint is missing or damaged, or FormatError."""
     raw = _read_if_complete(path)
     if raw is None and not path.is_dir():
         raise CheckpointError(str(path), "there is no such checkpoint.", "Set resume=auto or a step-… folder.")
     if raw is None:
         raise CheckpointError(str(path), "is not a complete checkpoint.", "Choose another with resume=PATH.")
-    if raw["format"] != FORMAT:
-        raise CheckpointError(str(path), OTHER_FORMAT_PROBLEM, OTHER_FORMAT_REMEDY)
-    attempts = tuple(map(Attempt.from_json, raw["attempts"]))
-    return CheckpointMeta(**{**raw, "attempts": attempts})
+    check_format(raw, path.parent.parent)
+    try:
+        return _META.parse(raw)
+    except ValueError:
+        raise CheckpointError(str(path / META_FILE), "is damaged.", "Choose another with resume=PATH.") from None
 
 
 def check_not_checkpoint(path: AnyPath) -> None:

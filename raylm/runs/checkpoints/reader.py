@@ -119,6 +119,7 @@ class SavedState(Mapping[str, Tensor]):
         self._files.append(file)
         for key, length in file.lengths.items():
             name, _, start = key.rpartition("@")
+            name = self._meta.new_names.get(name, name)
             if name not in self:
                 raise CheckpointError(str(self._path), f"is missing the shape of {name}.", "Use another checkpoint.")
             saved = _SavedRange(int(start), int(start) + length, file, key)

@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from pydantic import JsonValue
+from typing_extensions import TypedDict  # pydantic needs this one before Python 3.12
 
 from raylm.config.metrics import MetricsConfig
 from raylm.config.train import TrainConfig
@@ -28,6 +29,7 @@ from raylm.runs.trackers.tensorboard import TensorBoardTracker
 from raylm.runs.trackers.wandb import WandbTracker, is_offline
 from raylm.storage.files import write_atomically
 from raylm.storage.urls import redact_secrets
+from raylm.stored.reader import Stored
 
 logger = logging.getLogger(__name__)
 
@@ -203,6 +205,17 @@ class Uploader(threading.Thread):
         write_atomically(self._file, json.dumps(self._state))
 
 
+class _State(TypedDict):
+    """What a tracker has been sent. `run_id` is only valid in `place`."""
+
+    place: list[str | None]
+    run_id: str | None
+    sent: dict[str, int]
+
+
+_STATE = Stored("tracker", _State)
+
+
 def _read_state(tracker_name: str, metrics_config: MetricsConfig, run_dir: Path) -> dict[str, Any]:
     servers = {
         "wandb": metrics_config.wandb.entity,
@@ -210,7 +223,7 @@ def _read_state(tracker_name: str, metrics_config: MetricsConfig, run_dir: Path)
     }
     destination = [metrics_config.project, servers.get(tracker_name)]  # for which the run id is valid
     with suppress(OSError, ValueError):  # the first attempt, or a file that a full disk has damaged
-        stored = json.loads((run_dir / FOLDER / f"{tracker_name}.json").read_text())
+        stored = _STATE.read(run_dir / FOLDER / f"{tracker_name}.json")
         if stored["place"] == destination:
             return dict(stored)
     return {"place": destination, "run_id": None, "sent": {}}

@@ -21,6 +21,7 @@ from raylm.data.batching.sampler import BatchOrder, count_epoch_examples
 from raylm.data.batching.split import HeldOutRows, select_held_out, select_part
 from raylm.data.inspection.convert import format_prompt_rows, format_standalone_rows
 from raylm.data.prompts import PromptOptions
+from raylm.data.streaming.piece_tokenizer import TOKENS_VERSION
 from raylm.data.streaming.window_reader import WindowedDataset, WindowReader, split_into_windows, tokenize_all
 from raylm.data.tokenization.report import DataReport
 from raylm.data.tokenization.table import TokenTable
@@ -46,6 +47,7 @@ from raylm.training.resolve import ResolvedRun
 from raylm.utils.display import ProgressLine, ShowProgress
 from raylm.utils.formatting import format_count, format_labeled
 from raylm.utils.keys import compute_key
+from raylm.version import __version__
 
 logger = logging.getLogger(__name__)
 
@@ -328,7 +330,7 @@ def _count_windows(config: TrainConfig, data: PreparedData, reader: WindowReader
 
 
 def _load_counts(data: PreparedData, run: RunDir, folder: Path) -> PreparedData | None:
-    """Returns the result of an earlier attempt's `_count_windows`, if it had the same data."""
+    """Returns the result of an earlier attempt's `_count_windows`, if it had the same data and release."""
     stored = read_json(run.path / COUNTS_FILE)
     if stored.get("key") != _compute_counts_key(data):
         return None
@@ -340,7 +342,7 @@ def _load_counts(data: PreparedData, run: RunDir, folder: Path) -> PreparedData 
 
 def _compute_counts_key(data: PreparedData) -> str:
     settings = data.dataset.base.config.model_dump(mode="json", exclude={"train", "eval", "cache", "template"})
-    return compute_key(fingerprint_data(data.dataset, data.table), settings)
+    return compute_key(__version__, TOKENS_VERSION, fingerprint_data(data.dataset, data.table), settings)
 
 
 def make_prompt_options(resolved: ResolvedRun) -> PromptOptions:

@@ -26,6 +26,7 @@ from raylm.data.batching.split import HeldOutRows
 from raylm.data.problems import DropReason
 from raylm.data.streaming.window_reader import WindowedDataset
 from raylm.data.tokenization.report import SAMPLING_TOLERANCE, DataReport
+from raylm.data.tokenization.summary import DATA_SUMMARY
 from raylm.data.tokenization.table import TokenTable
 from raylm.errors import DataError
 from raylm.runs.events import Message, Send
@@ -267,4 +268,4 @@ def collect_reports(run: RunDir, first_report: DataReport) -> DataReport:
 def _read_reports(folder: Path) -> dict[int, DataReport]:
     """Returns the stored reports by window number."""
     paths = sorted(folder.glob("[0-9]*.json"))
-    return {int(path.stem): DataReport.from_summary(json.loads(path.read_text())) for path in paths}
+    return {int(path.stem): DataReport.from_summary(DATA_SUMMARY.read(path)) for path in paths}

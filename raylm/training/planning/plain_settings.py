@@ -15,7 +15,6 @@ from raylm.errors import ConfigError, FirstStepError, RaylmError, first_line
 from raylm.models.attention.support import choose_reference_attention, find_unsupported_attention
 from raylm.models.structure import unwrap_model
 from raylm.optim.checks import check_optimizer_use
-from raylm.runs.run_dir import dump_stored_settings
 from raylm.storage.urls import redact_secrets
 from raylm.trainer.job import WorkerJob
 from raylm.training.attempt import OpenRun
@@ -51,7 +50,7 @@ def advise_before_first_step(run: OpenRun, job: WorkerJob, workload: Workload, m
             output: Settings = {}
             if not (job.is_trial or run.config.training.resume or run.config.run.overwrite):  # the folder exists now
                 settings["training.resume"] = "auto"
-                output["output"] = format_output(dump_stored_settings(run.config))
+                output["output"] = format_output(run.config)
             error.overrides = list_overrides(settings | output)
             action = "Start a new sweep with" if job.is_trial else "Try"
             remedies.append(f"{action} these plainer but slower settings: {' '.join(list_overrides(settings))}.")

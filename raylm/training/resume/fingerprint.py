@@ -7,6 +7,7 @@ which rows changed.
 
 import json
 from contextlib import suppress
+from dataclasses import asdict, dataclass
 from itertools import zip_longest
 from pathlib import Path
 
@@ -30,8 +31,18 @@ from raylm.runs.fingerprint import (
 from raylm.runs.run_dir import PIECES_FILE, RunDir
 from raylm.storage.files import write_atomically
 from raylm.storage.remote_path import AnyPath
+from raylm.stored.reader import Stored
 from raylm.user_code.code_files import find_code_files
 from raylm.utils.keys import compute_key
+
+
+@dataclass(frozen=True, slots=True)
+class _PieceList:
+    piece_bytes: int
+    pieces: list[list[str]]
+
+
+_PIECES = Stored("pieces", _PieceList)
 
 
 def fingerprint_inputs(config: TrainConfig) -> dict[str, str]:
@@ -70,8 +81,8 @@ def list_code_files(config: TrainConfig) -> list[Path]:
 
 def write_piece_list(run: RunDir, dataset: WindowedDataset) -> None:
     """Writes the position and the digest of each piece of the training data."""
-    content = {"piece_bytes": dataset.base.config.max_piece_bytes, "pieces": _describe_pieces(dataset)}
-    write_atomically(run.path / PIECES_FILE, json.dumps(content))
+    content = _PieceList(dataset.base.config.max_piece_bytes, _describe_pieces(dataset))
+    write_atomically(run.path / PIECES_FILE, json.dumps(asdict(content)))
 
 
 def describe_changed_piece(earlier_run: AnyPath, dataset: WindowedDataset) -> str:
@@ -81,10 +92,10 @@ def describe_changed_piece(earlier_run: AnyPath, dataset: WindowedDataset) -> st
     Args:
         earlier_run: The earlier run's directory or URI.
     """
-    with suppress(OSError, ValueError, KeyError, StorageError):
-        content = json.loads((earlier_run / PIECES_FILE).read_bytes())
-        if content["piece_bytes"] == dataset.base.config.max_piece_bytes:
-            return _describe_first_difference(content["pieces"], _describe_pieces(dataset))
+    with suppress(OSError, ValueError, StorageError):
+        content = _PIECES.read(earlier_run / PIECES_FILE)
+        if content.piece_bytes == dataset.base.config.max_piece_bytes:
+            return _describe_first_difference(content.pieces, _describe_pieces(dataset))
     return ""
 
 

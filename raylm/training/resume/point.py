@@ -10,7 +10,6 @@ import shlex
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import Any
 
 from raylm.config.train import TrainConfig
 from raylm.errors import CheckpointError, RaylmError, RunDirError
@@ -29,7 +28,6 @@ from raylm.storage.filesystem import format_path, get_scheme, join_url
 from raylm.storage.remote_path import AnyPath, parse_path, to_location
 from raylm.storage.urls import hide_secrets
 from raylm.utils.display import shorten_paths
-from raylm.version import __version__
 
 logger = logging.getLogger(__name__)
 
@@ -62,8 +60,6 @@ class ResumePoint:
         earlier = self.earlier
         if earlier and (changes := earlier.compare(settings, fingerprint)):
             remedy = "Undo these changes, or start over with resume=null and a new output."
-            if earlier.version != __version__:
-                remedy += f" If you changed nothing, continue with raylm {earlier.version}, which the run used."
             raise CheckpointError(str(self.checkpoint or run.store), f"can't be resumed: {'; '.join(changes)}.", remedy)
 
 
@@ -181,16 +177,17 @@ def name_output_in_advice(config: TrainConfig) -> Iterator[None]:
     try:
         yield
     except RaylmError as error:
-        output = shlex.quote(format_output(dump_stored_settings(config)))
+        output = shlex.quote(format_output(config))
         remedy = _NEEDS_OUTPUT.sub(lambda settings: f"output={output} {settings[0]}", error.remedy)
         error.replace_remedy(remedy)
         raise
 
 
-def format_output(settings: Mapping[str, Any]) -> str:
-    """Returns an `output` that selects the run with these stored settings."""
-    output: str = settings["run"]["output"]
-    storage: str | None = settings["run"]["storage_path"]
+def format_output(config: TrainConfig) -> str:
+    """Returns an `output` that selects the run with these settings."""
+    section = dump_stored_settings(config)["run"]
+    output: str = section["output"]
+    storage: str | None = section["storage_path"]
     if storage and get_scheme(storage):  # the user may have passed it as part of `output`
         return join_url(storage, output)
     return output if storage else shorten_paths(output)

@@ -8,10 +8,9 @@ import re
 from pathlib import Path
 from typing import Literal
 
-from pydantic import AliasPath, BaseModel, Field, JsonValue, ValidationError
+from pydantic import BaseModel, Field, JsonValue
 
 from raylm.config.inference import SamplingConfig
-from raylm.config.load import read_yaml
 from raylm.config.ui import UiConfig
 from raylm.errors import ErrorReport, RunDirError
 from raylm.models.files.export_record import read_record
@@ -19,7 +18,7 @@ from raylm.models.files.folder import is_adapter
 from raylm.runs.attempts import ATTEMPTS_FILE
 from raylm.runs.checkpoints.layout import list_checkpoint_folders, parse_checkpoint_step
 from raylm.runs.resolve import resolve_model
-from raylm.runs.run_dir import CONFIG_FILE, RunDir
+from raylm.runs.run_dir import RunDir
 from raylm.ui.fine_tuning.state_folder import EVALUATIONS_FOLDER, check_no_link
 from raylm.ui.folder import locate
 
@@ -76,11 +75,6 @@ class CommandReport(BaseModel):
     chat: LoadedChat | None = None
 
 
-class _StoredBase(BaseModel):
-    path: str = Field(validation_alias=AliasPath("model", "path"))
-    revision: str | None = Field(default=None, validation_alias=AliasPath("model", "revision"))
-
-
 def build_spec(config: UiConfig, name: CommandName, run_name: str) -> CommandSpec:
     """Returns a command for the run that a request names. Raises RaylmError if the run is missing or isn't safe."""
     folder = Path(config.folder).resolve()
@@ -91,12 +85,9 @@ def build_spec(config: UiConfig, name: CommandName, run_name: str) -> CommandSpe
     has_model = has_chat_model(run) if name == "chat" else read_export_time(run) is not None
     if name != "export" and not has_model:
         raise RunDirError(run_name, "has not exported a model yet.", "Click Export on the run's page.")
-    try:
-        base = _StoredBase.model_validate(read_yaml(run.path / CONFIG_FILE))
-    except ValidationError:
-        raise RunDirError(run_name, f"has a {CONFIG_FILE} that names no base model.") from None
+    base = run.read_settings().model
     if name != "export" and (run.path / ATTEMPTS_FILE).is_file():  # its base may have been replaced since
-        base.path = resolve_model(str(run.path)).base or ""
+        base = base.replace({"path": resolve_model(str(run.path)).base or ""})
     is_local = base.path.startswith("/") and "$" not in base.path and os.path.exists(base.path)
     is_on_hub = _HUB_ID.fullmatch(base.path) and _REVISION.fullmatch(base.revision or "main")
     return CommandSpec(

@@ -17,8 +17,9 @@ from typing import Literal
 from pydantic import BaseModel
 
 from raylm.runs.events import EVENTS_FILE, Phase, read_events
-from raylm.runs.metrics import append_line
+from raylm.runs.metrics import append_line, read_jsonl
 from raylm.runs.run_dir import RunDir
+from raylm.stored.reader import Stored
 from raylm.ui.fine_tuning.request import JobRequest
 from raylm.ui.process import read_error, read_tail
 
@@ -44,6 +45,10 @@ class JobEvent(BaseModel):
     time: float
     error: str = ""
     is_ray_job: bool = False
+
+
+_RECORD = Stored("job", JobRecord)
+_EVENT = Stored("job event", JobEvent)
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,11 +112,11 @@ class JobFolder:
 
     def read_record(self) -> JobRecord:
         """Returns the content of job.json."""
-        return JobRecord.model_validate_json((self.path / RECORD_FILE).read_bytes())
+        return _RECORD.read(self.path / RECORD_FILE)
 
     def read_history(self) -> JobHistory:
         """Returns the content of events.jsonl."""
-        return JobHistory([JobEvent.model_validate(line) for line in read_events(self.path)])
+        return JobHistory(list(map(_EVENT.parse, read_jsonl(self.path / EVENTS_FILE))))
 
     def append(self, phase: JobState, *, error: str = "", is_ray_job: bool = False) -> None:
         """Appends an event that happens now."""

@@ -1,10 +1,9 @@
 """Converts uploads and jobs to OpenAI API objects, using the `openai` package's types."""
 
-import json
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from math import isfinite
-from typing import Generic, Literal, TypeVar
+from typing import Any, Generic, Literal, TypeVar
 
 from openai.types import FileObject
 from openai.types.fine_tuning import (
@@ -20,6 +19,7 @@ from openai.types.fine_tuning.jobs.fine_tuning_job_checkpoint import FineTuningJ
 from pydantic import BaseModel, JsonValue
 
 from raylm.config.objective import ObjectiveConfig
+from raylm.data.tokenization.summary import DATA_SUMMARY
 from raylm.runs.checkpoints.layout import list_checkpoints, parse_checkpoint_step
 from raylm.runs.events import describe_phase, read_events
 from raylm.runs.metrics import read_metrics
@@ -91,9 +91,9 @@ def describe_upload(upload: Upload) -> FileObject:
 def describe_job(job: FineTuneJob) -> JobObject:
     """Returns OpenAI's job. Once the run has read its data, `auto` is replaced by the chosen values."""
     request = job.record.request
-    summary: dict[str, float] = {}
+    summary: Mapping[str, Any] = {}
     with suppress(OSError, ValueError):
-        summary = json.loads((job.run.path / SUMMARY_FILE).read_text())
+        summary = DATA_SUMMARY.read(job.run.path / SUMMARY_FILE)
     hyperparameters = Hyperparameters(
         batch_size=request.options.batch_size or _to_count(summary.get("examples_per_step")),
         learning_rate_multiplier=None if request.learning_rate else request.options.learning_rate_multiplier or 1,

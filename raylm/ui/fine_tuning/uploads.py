@@ -11,6 +11,7 @@ from pydantic import BaseModel
 from raylm.cluster.ray_jobs import exclude_from_uploads
 from raylm.errors import DataError, RunDirError
 from raylm.storage.files import write_atomically
+from raylm.stored.reader import Stored
 from raylm.ui.fine_tuning.state_folder import STATE_FOLDER, create_id, has_no_link, is_id
 from raylm.ui.folder import NotFoundError
 
@@ -35,6 +36,9 @@ class Upload(BaseModel):
         name = PurePosixPath(self.filename)
         stem = re.sub(r"[^\w-]+", "_", name.stem)[:_MAX_STEM_CHARS].strip("_") or "upload"
         return stem + (name.suffix.lower() or ".jsonl")  # OpenAI's client calls a stream `upload`
+
+
+_UPLOAD = Stored("upload", Upload)
 
 
 class UploadStore:
@@ -112,7 +116,7 @@ class UploadStore:
         if not is_id(file_id, _ID_PREFIX):
             return None
         try:
-            upload = Upload.model_validate_json(self._locate_record(file_id).read_bytes())
+            upload = _UPLOAD.read(self._locate_record(file_id))
         except FileNotFoundError:
             return None
         path = self.locate(upload)

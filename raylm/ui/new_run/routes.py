@@ -13,7 +13,8 @@ from fastapi.responses import HTMLResponse
 from pydantic import JsonValue, TypeAdapter
 
 from raylm.cluster.discovery import ADDRESS_VARIABLE, LOCAL
-from raylm.config.load import read_yaml
+from raylm.config.load import load_config
+from raylm.config.train import TrainConfig
 from raylm.config.ui import UiConfig
 from raylm.errors import RaylmError
 from raylm.evaluation.statistics import MIN_ROWS
@@ -128,7 +129,7 @@ def _read_form_values(job: FineTuneJob) -> dict[str, JsonValue]:
     if request.validation_file:  # the form only sends the split once the file is deselected
         values["eval_ratio"] = _DEFAULT_EVAL_RATIO
     if request.options.learning_rate_multiplier:  # only the API has it
-        values["learning_rate"] = float(read_yaml(job.folder.yaml)["optimizer"]["learning_rate"])
+        values["learning_rate"] = load_config(TrainConfig, job.folder.yaml).optimizer.learning_rate
     return values
 
 

@@ -2,7 +2,6 @@
 
 from pydantic import TypeAdapter, ValidationError
 
-from raylm.config.load import read_yaml
 from raylm.config.metrics import infer_metric_mode
 from raylm.config.search_space import Space
 from raylm.errors import RunDirError
@@ -10,6 +9,7 @@ from raylm.storage.locks import is_locked
 from raylm.tuning.ranking import build_ranking
 from raylm.tuning.report import ListedSweep, list_sweep
 from raylm.tuning.sweep_dir import MARKER, SWEEP_FILE
+from raylm.tuning.sweep_file import read_sweep_file
 from raylm.tuning.trials import read_trials
 from raylm.ui.views.catalog import Catalog
 
@@ -25,7 +25,7 @@ def read_sweep(catalog: Catalog, name: str) -> ListedSweep:
     """
     folder = catalog.locate("sweep", name)
     trials = read_trials(folder).values()
-    settings = read_yaml(folder / SWEEP_FILE)
+    settings = read_sweep_file(folder)
     metric = str(settings.get("metric") or "loss")
     mode = str(settings.get("mode") or infer_metric_mode(metric))
     try:

@@ -11,7 +11,7 @@ import psutil
 import pytest
 import torch
 
-from raylm.errors import CheckpointError
+from raylm.errors import CheckpointError, FormatError
 from raylm.runs.checkpoints.layout import (
     CheckpointMeta,
     find_newest_checkpoint,
@@ -173,7 +173,7 @@ def test_a_newer_format_is_refused(tmp_path: Path) -> None:
     path = _save(tmp_path, 1)
     tree = json.loads((path / "checkpoint.json").read_text())
     (path / "checkpoint.json").write_text(json.dumps({**tree, "format": 99}))
-    with pytest.raises(CheckpointError, match="in a format that this version cannot read"):
+    with pytest.raises(FormatError, match="in format 99"):
         read_meta(path)
 
 

@@ -9,7 +9,7 @@ import pytest
 from raylm.config.load import load_config
 from raylm.config.objective import OBJECTIVES, ObjectiveConfig
 from raylm.config.train import TrainConfig
-from raylm.runs.attempts import Attempt, pin_defaults
+from raylm.runs.attempts import Attempt
 from raylm.runs.run_dir import dump_stored_settings
 from raylm.training.data.steps import (
     choose_steps,
@@ -133,7 +133,7 @@ def test_the_logged_overrides_reproduce_the_choice() -> None:
 )
 def test_a_resumed_run_keeps_its_steps_and_can_be_extended(settings: str, epochs: float | None) -> None:
     earlier = dump_stored_settings(fill_auto(load(), BANKING))
-    assert get_choice(pin_defaults(load(settings), Attempt(0, 0, 1, earlier, {}))) == (8, epochs, "auto")
+    assert get_choice(Attempt(0, 0, 1, earlier, {}).keep_choices(load(settings))) == (8, epochs, "auto")
 
 
 @pytest.mark.parametrize(

@@ -6,15 +6,15 @@ from pathlib import Path
 import pytest
 
 from raylm.config.ui import UiConfig
-from raylm.errors import RunDirError
+from raylm.errors import ConfigError, RunDirError
 from raylm.ui.commands.spec import build_spec
 from raylm.ui.folder import NotFoundError
 from tests.ui.commands.support import write_exported_run
 
 
-@pytest.mark.parametrize("base", ["http://evil/v1", "s3://a/b", "--adapter=x", "engine.x=1", "org/$HF_TOKEN", "../a"])
+@pytest.mark.parametrize("base", ["http://evil/v1", "s3://a/b", "--adapter=x", "engine.x=1", "../a"])
 def test_the_base_is_a_hub_id_or_a_folder(tmp_path: Path, base: str) -> None:
-    settings = {"model": {"path": base, "revision": "v1"}}
+    settings = {"model": {"path": base, "revision": "v1"}, "data": "d"}
     (write_exported_run(tmp_path / "a") / "config.yaml").write_text(json.dumps(settings))
     spec = build_spec(UiConfig(folder=str(tmp_path)), "chat", "a")
     assert (spec.base, spec.base_revision) == (None, None)
@@ -30,6 +30,12 @@ def test_links_are_refused(tmp_path: Path, link: str) -> None:
         build_spec(UiConfig(folder=str(folder)), "evaluate", "a")
 
 
+def test_a_base_with_a_variable_is_refused(tmp_path: Path) -> None:
+    (write_exported_run(tmp_path / "a") / "config.yaml").write_text("{model: org/$HOME, data: d}")
+    with pytest.raises(ConfigError, match="can't use environment variables"):
+        build_spec(UiConfig(folder=str(tmp_path)), "chat", "a")
+
+
 def test_a_name_stays_in_the_folder(tmp_path: Path) -> None:
     config = UiConfig(folder=str(write_exported_run(tmp_path / "runs" / "$HOME").parent))
     write_exported_run(tmp_path / "secret")
@@ -43,5 +49,5 @@ def test_only_a_plain_revision_is_taken_from_a_run(tmp_path: Path) -> None:
     bases = {"a" * 40: "org/base", "v1.0": "org/base", "--trust-remote-code": None, "a/../../b": None}
     run = write_exported_run(tmp_path / "a")
     for revision, base in bases.items():
-        (run / "config.yaml").write_text(json.dumps({"model": {"path": "org/base", "revision": revision}}))
+        (run / "config.yaml").write_text(json.dumps({"model": {"path": "org/base", "revision": revision}, "data": "d"}))
         assert build_spec(UiConfig(folder=str(tmp_path)), "evaluate", "a").base == base

@@ -110,7 +110,7 @@ def test_an_invalid_number_is_named_by_its_label(api: Api) -> None:
 def test_a_clone_keeps_api_values_and_says_what_is_gone(api: Api) -> None:
     method = {"type": "dpo", "dpo": {"hyperparameters": {"beta": 0.3, "learning_rate_multiplier": 3}}}
     job = write_job(api.folder, validation_file="gone", method=method, system=NASTY, columns={"prompt": NASTY})
-    job.yaml.write_text("optimizer: {learning_rate: 6.0e-05}")
+    job.yaml.write_text("{model: m, data: d, optimizer: {learning_rate: 6.0e-05}}")
     page = Page(api.http.get(f"/views/new?clone={job.path.name}").text)
     values = {control["name"]: control["value"] for control in page.find("input") if control.get("value")}
     assert values == {"learning_rate": "6e-05", "beta": "0.3", "eval_ratio": "0.1"}

@@ -189,7 +189,7 @@ def test_a_damaged_run_is_listed_with_its_problem(client: TestClient, folder: Pa
     (folder / "other/report.json").write_text('{"of": "another program"}')
     assert list(list_runs(client)) == ["good"]
     text = show(client, "runs").text
-    assert "bad: has a config.yaml not written by this version" in text
+    assert "bad: contains no readable config.yaml" in text
     assert "other" not in text
 
 

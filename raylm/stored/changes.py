@@ -1,0 +1,29 @@
+"""The table of changes to stored files, oldest first. Only ever append to it (docs/architecture.md#stored-formats)."""
+
+from raylm.stored import conversions
+from raylm.stored.edits import Added, Change, Converted, Removed
+
+FORMAT = 16
+"""The format that this release writes. Raise it in a release whose files an earlier one would misread."""
+OLDEST_FORMAT = 12
+
+CHANGES: list[Change] = [
+    # Format 13
+    Converted("checkpoint", "shapes", conversions.rename_step_counters),
+    # Format 14
+    Converted("event", "kind", conversions.add_event_kind),
+    # Format 15
+    Removed("checkpoint", "metric_value"),
+    Removed("checkpoint", "optimizer_bytes"),
+    Added("trial", "has_diverged", was=False),
+    Added("trial", "stop_step", was=None),
+    Converted("sweep", "search", conversions.keep_random_search),
+    Converted("evaluation report", "answers", conversions.convert_report_answers),
+    Converted("run evaluation", "answers", conversions.convert_run_answers),
+    Added("run evaluation", "verdicts.*.source", was=""),
+    # Format 16
+    Converted("attempt", "settings", conversions.complete_settings),
+    Added("checkpoint", "new_names", was={}),
+    Added("trial", "version", was="0.9.0"),
+]
+"""An entry's `kind` is the name of a `Stored` type, or `settings` for training settings wherever they're stored."""

@@ -1,0 +1,84 @@
+"""A run records every value that it used, and keeps it when the defaults or the tokens change."""
+
+import pytest
+
+from raylm.config.load import load_config
+from raylm.config.train import TrainConfig
+from raylm.errors import CheckpointError
+from raylm.runs.attempts import Attempt, list_given
+from raylm.runs.run_dir import dump_used_settings
+from raylm.tuning.earlier_trials import EarlierTrials
+from tests.stored.support import ARCHIVES, unpack
+from tests.support import in_process
+
+CHOSEN = ["learning_rate=0.01", "global_batch_size=4", "max_seq_len=99", "schedule=linear", "warmup_ratio=0.2"]
+SYSTEM = {"role": "system", "content": "New."}
+OLD_DEFAULTS = ["lora.alpha=8", "objective.beta=0.5", "optimizer.options.eps=0.1", "weight_decay=0.3"]
+
+
+def load(*settings):
+    return load_config(TrainConfig, "m", ["data=d", "objective=dpo", *settings])
+
+
+def record(used, given=()):
+    """Returns an attempt of a release whose defaults and choices are in `used`."""
+    config = load(*used, *given)
+    return Attempt(0, 0, 1, dump_used_settings(config), {}, given=list_given(load(*given), None))
+
+
+def test_an_attempt_records_the_defaults_that_config_yaml_leaves_out():
+    settings = record([]).settings
+    assert (settings["lora"]["alpha"], settings["objective"]["beta"]) == (32, 0.1)
+    assert (settings["optimizer"]["options"]["eps"], settings["schedule"]["warmup_ratio"]) == (1e-8, 0.05)
+    assert "lisa" not in settings
+
+
+def test_a_resumed_run_keeps_its_defaults_and_choices():
+    attempt = record([*CHOSEN, *OLD_DEFAULTS, "chat_template_kwargs.enable_thinking=false"])
+    assert dump_used_settings(attempt.keep_choices(load())) == attempt.settings
+
+
+def test_a_setting_that_the_user_drops_or_changes_is_a_change():
+    attempt = record([*CHOSEN, "weight_decay=0.3"], given=["lora.rank=4", "schedule.min_ratio=0.5"])
+    resumed = attempt.keep_choices(load("weight_decay=0", "warmup_steps=3"))
+    assert (resumed.optimizer.weight_decay, resumed.schedule.min_ratio, resumed.schedule.warmup_fraction) == (0, 0, 0)
+    assert attempt.compare(dump_used_settings(resumed), {}) == ["lora.rank was 4 and is now 16"]
+
+
+def test_a_strangers_attempt_supplies_no_code_files_or_trust():
+    hostile = ["optimizer=evil.py:Optimizer", "trust_remote_code=true", "template=/a.yaml", "lora.adapter=adapter"]
+    attempt = record([*hostile, "callbacks=evil.py:Callback", "rewards=evil.py:reward", "eval=secret"])
+    resumed = attempt.keep_choices(load())
+    assert dump_used_settings(resumed) == dump_used_settings(load())
+
+
+def test_a_sweeps_new_trials_get_the_earlier_defaults_and_the_choices_that_apply():
+    earlier = EarlierTrials()
+    earlier.add({"optimizer.name": "adamw", "lora.rank": 16}, record([*CHOSEN, *OLD_DEFAULTS]))
+    same = earlier.keep_choices(load("lora.rank=2"), {"optimizer.name": "adamw", "lora.rank": 2})
+    assert (same.lora.rank, same.lora.alpha, same.optimizer.learning_rate) == (2, 8, 0.01)
+    other = earlier.keep_choices(load("optimizer=lion"), {"optimizer.name": "lion"})
+    assert (other.lora.alpha, other.optimizer.learning_rate, other.optimizer.options) == (8, "auto", {})
+    assert earlier.keep_choices(load("method=full"), {"training.method": "full"}).model_dump().get("lora") is None
+    assert earlier.batch_size == 4
+
+
+@pytest.mark.integration
+def test_a_run_whose_text_is_tokenized_differently_resumes(tmp_path, monkeypatch, caplog):
+    from raylm.data.templates.chat import ChatTemplate
+
+    unpack(ARCHIVES[-1], tmp_path)
+    run = tmp_path / "runs/lora"
+    held_out = (run / "held-out.jsonl").read_text()
+    render = ChatTemplate.render
+    monkeypatch.setattr(
+        ChatTemplate, "render", lambda self, row: render(self, {"messages": [SYSTEM, *row["messages"]]})
+    )
+    settings = ["resume=auto", "callbacks=[]", "cache=false"]
+    assert in_process.train(run / "config.yaml", [*settings, "max_steps=5"]).steps == 5
+    assert "its tokens differ from those that the run began with in raylm 0.9.0" in caplog.text
+    assert (run / "held-out.jsonl").read_text() == held_out
+    data = tmp_path / "sums.csv"
+    data.write_text(data.read_text().replace("What is 7 ", "What's 7 "))
+    with pytest.raises(CheckpointError, match=r"the content of data\.train \(rows\) has changed"):
+        in_process.train(run / "config.yaml", [*settings, "max_steps=6"])
