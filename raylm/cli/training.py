@@ -17,7 +17,7 @@ from raylm.config.load import dump_yaml, is_yaml_file, load_config, replace_over
 from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError, ErrorReport, RaylmError
 from raylm.schemas import list_schemas, locate_schema
-from raylm.sdk.training import start_or_resume_sweep
+from raylm.sdk.training import read_if_stored, start_or_resume_sweep
 from raylm.storage.urls import hide_secrets, redact_secrets
 from raylm.utils.environment import set_default_variables
 from raylm.utils.silence import log_when_silent
@@ -154,7 +154,6 @@ def _sweep(options: Namespace) -> int:
 
 def _print_outline(source: str | None, overrides: list[str], *, as_json: bool) -> None:
     from raylm.config.sweep import SweepConfig
-    from raylm.tuning.sweep_file import read_if_stored
 
     config = load_config(SweepConfig, read_if_stored(source), overrides)
     from raylm.tuning.run import outline_sweep

@@ -296,8 +296,6 @@ def start_or_resume_sweep(
         from raylm.tuning.run import resume_sweep
 
         return resume_sweep(resume, overrides, keywords, retry_failed=retry_failed)
-    from raylm.tuning.sweep_file import read_if_stored
-
     loaded = load_with_objects(SweepConfig, read_if_stored(config), overrides, keywords)
     from raylm.tuning.run import choose_output, has_started, resume_same_sweep, run_sweep, snapshot_into_sweep
 
@@ -307,6 +305,17 @@ def start_or_resume_sweep(
     source = os.fspath(config) if is_yaml_file(config) else ""
     with snapshot_into_sweep(loaded, source) as saved:
         return run_sweep(saved, source, always_on_ray=loaded.trains_on_ray_dataset)
+
+
+def read_if_stored(config: Source | SweepConfig) -> Source | SweepConfig:
+    """Returns the settings in a command's first argument if that's a sweep's own file, or else the argument."""
+    if isinstance(config, str | os.PathLike) and (file := Path(config)).name == "sweep.yaml" and file.is_file():
+        from raylm.tuning.sweep_dir import MARKER
+        from raylm.tuning.sweep_file import read_sweep_file
+
+        if file.with_name(MARKER).is_file():
+            return read_sweep_file(file.parent)
+    return config
 
 
 @api_function

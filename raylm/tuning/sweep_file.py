@@ -4,12 +4,12 @@ from pathlib import Path
 from typing import Any
 
 from raylm.cluster.ray_jobs import make_job_paths_relative
-from raylm.config.load import is_yaml_file, read_yaml, to_yaml
+from raylm.config.load import read_yaml, to_yaml
 from raylm.config.sweep import SchedulerConfig, SearchConfig, SweepConfig
 from raylm.storage.files import write_atomically
 from raylm.stored.changes import FORMAT
 from raylm.stored.reader import upgrade
-from raylm.tuning.sweep_dir import MARKER, SWEEP_FILE, SweepDir
+from raylm.tuning.sweep_dir import SWEEP_FILE, SweepDir
 from raylm.tuning.trials import read_trials
 
 _SEARCH_SETTINGS = {"walk": {"max_rates"}, "optuna": {"startup_trials"}}
@@ -34,13 +34,6 @@ def read_sweep_file(folder: Path) -> dict[str, Any]:
     tree = upgrade("sweep", {**read_yaml(folder / SWEEP_FILE), "format": oldest})
     del tree["format"]
     return tree
-
-
-def read_if_stored(source: Any) -> Any:
-    """Returns the settings in a command's first argument if that's a sweep's own file, or else the argument."""
-    if is_yaml_file(source) and Path(source).name == SWEEP_FILE and Path(source).with_name(MARKER).is_file():
-        return read_sweep_file(Path(source).parent)
-    return source
 
 
 def keep_search(config: SweepConfig, original: SweepConfig) -> SweepConfig:

@@ -140,7 +140,7 @@ def write_inputs():
 
 
 def write_unfinished_answers():
-    """Interrupts `generate` after its first batch."""
+    """Interrupts `generate` after its first rows."""
     from unittest import mock
 
     from raylm.inference.result_log import ResultLog
@@ -148,8 +148,8 @@ def write_unfinished_answers():
     add = ResultLog.add
 
     def add_and_stop(log, batch):
-        add(log, batch)
-        raise KeyboardInterrupt
+        if add(log, batch) and batch["rows"]:
+            raise KeyboardInterrupt
 
     with mock.patch.object(ResultLog, "add", add_and_stop), contextlib.suppress(AssertionError, KeyboardInterrupt):
         command(*GENERATE, "output=unfinished.jsonl")
