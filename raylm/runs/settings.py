@@ -83,9 +83,10 @@ def keep_choices(config: TrainConfig, earlier: TrainConfig, given: Mapping[str, 
         if key == "optimizer.options" or (key == "schedule.warmup_ratio" and config.schedule.warmup_steps is not None):
             continue
         is_open = new in ("auto", None) or not is_set
+        was_open = key not in given or given[key] == new == "auto"
         if isinstance(new, dict):  # such as the thinking switch among the template's variables
             kept[key] = _drop_given(old, given.get(key)) | new
-        elif is_open and (matches(key, _ALWAYS_KEPT) or (key not in given and (new == "auto" or not is_set))):
+        elif is_open and (matches(key, _ALWAYS_KEPT) or (was_open and (new == "auto" or not is_set))):
             kept[key] = old
     return config.replace(kept).replace_auto(num_epochs=earlier.training.epoch_limit)
 

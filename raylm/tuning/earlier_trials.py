@@ -50,5 +50,6 @@ class EarlierTrials:
 
 
 def _name_combination(settings: Mapping[str, Any]) -> str:
-    keys = sorted(key for key in settings if not matches(key, _WITHOUT_EFFECT_ON_CHOICES))
-    return str([(key, str(settings[key])) for key in keys])
+    """Returns the same text for trials that leave the same settings open, and would get the same choices for them."""
+    keys = [key for key in settings if settings[key] == "auto" or not matches(key, _WITHOUT_EFFECT_ON_CHOICES)]
+    return str([(key, str(settings[key]) if key in keys else "") for key in sorted(settings)])

@@ -38,9 +38,14 @@ def read_sweep_file(folder: Path) -> dict[str, Any]:
 
 def read_if_stored(source: Any) -> Any:
     """Returns the settings in a command's first argument if that's a sweep's own file, or else the argument."""
-    if is_yaml_file(source) and Path(source).name == SWEEP_FILE and Path(source).with_name(MARKER).is_file():
-        return read_sweep_file(Path(source).parent)
-    return source
+    if not (is_yaml_file(source) and Path(source).name == SWEEP_FILE and Path(source).with_name(MARKER).is_file()):
+        return source
+    tree = read_sweep_file(Path(source).parent)
+    for name, defaults in (("search", SearchConfig()), ("scheduler", SchedulerConfig())):
+        for key, default in defaults:  # another search or scheduler would refuse these
+            if isinstance(tree.get(name), dict) and tree[name].get(key) == default:
+                del tree[name][key]
+    return tree
 
 
 def keep_search(config: SweepConfig, original: SweepConfig) -> SweepConfig:

@@ -3,11 +3,14 @@
 import pytest
 
 from raylm.config.load import load_config
+from raylm.config.sweep import SweepConfig
 from raylm.config.train import TrainConfig
 from raylm.errors import CheckpointError
-from raylm.runs.attempts import Attempt, list_given
+from raylm.runs.attempts import Attempt, list_given, read_attempts
 from raylm.runs.run_dir import dump_used_settings
 from raylm.tuning.earlier_trials import EarlierTrials
+from raylm.tuning.sweep_dir import MARKER, SweepDir
+from raylm.tuning.sweep_file import read_if_stored, write_sweep_file
 from tests.stored.support import ARCHIVES, unpack
 from tests.support import in_process
 
@@ -61,6 +64,43 @@ def test_a_sweeps_new_trials_get_the_earlier_defaults_and_the_choices_that_apply
     assert (other.lora.alpha, other.optimizer.learning_rate, other.optimizer.options) == (8, "auto", {})
     assert earlier.keep_choices(load("method=full"), {"training.method": "full"}).model_dump().get("lora") is None
     assert earlier.batch_size == 4
+
+
+@pytest.mark.parametrize("settings", [{"optimizer.learning_rate": "auto"}, {}])
+def test_a_trial_with_an_open_rate_does_not_get_a_searched_one(settings):
+    earlier = EarlierTrials()
+    earlier.add({"optimizer.learning_rate": 0.5}, record(CHOSEN, given=["learning_rate=0.5"]))
+    assert earlier.keep_choices(load(), settings).optimizer.learning_rate == "auto"
+
+
+@pytest.mark.parametrize(
+    ("first", "then", "search"),
+    [
+        ([], ["search=grid", "learning_rate=[0.1, 0.2]"], "grid"),
+        (["lora.rank=[2, 4]", "search=optuna", "trials=2"], ["search=random"], "random"),
+        (["lora.rank=[2, 4]", "scheduler=asha"], ["scheduler=none"], "grid"),
+    ],
+)
+def test_a_stored_sweep_can_be_reused_with_another_search(first, then, search, tmp_path):
+    (tmp_path / MARKER).touch()
+    write_sweep_file(SweepDir(tmp_path), load_config(SweepConfig, "m", ["data=d", *first]), "eval/loss")
+    config = load_config(SweepConfig, read_if_stored(tmp_path / "sweep.yaml"), then)
+    assert (config.search_name, config.scheduler.name) == (search, "none")
+
+
+@pytest.mark.integration
+def test_an_automatic_validation_set_is_recorded_and_kept(tmp_path, monkeypatch):
+    unpack(ARCHIVES[-1], tmp_path)
+    monkeypatch.chdir(tmp_path)
+    settings = ["model=model", "data=sums.csv", "eval_ratio=auto", "global_batch_size=2", "output=new", "resume=auto"]
+    assert in_process.train(None, [*settings, "max_steps=1"]).export_dir
+    held_out = (tmp_path / "new/held-out.jsonl").read_text()
+    monkeypatch.setattr("raylm.data.batching.split._AUTO_RATIO", 0.5)
+    assert in_process.train(None, [*settings, "max_steps=2"]).exported_step
+    assert in_process.train(tmp_path / "new/config.yaml", ["resume=auto", "max_steps=3"]).steps == 3
+    assert [attempt.settings["data"]["eval_ratio"] for attempt in read_attempts(tmp_path / "new")] == [0.1] * 3
+    assert (tmp_path / "new/held-out.jsonl").read_text() == held_out
+    assert "eval_ratio: auto" in (tmp_path / "new/config.yaml").read_text()
 
 
 @pytest.mark.integration
