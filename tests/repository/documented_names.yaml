@@ -514,7 +514,7 @@ parameter:
     repetition_penalty seed stop chat_template_kwargs"
   raylm.compare: "0:old! 1:new! 2:metrics margin"
   raylm.connect: "0:address 1:num_cpus"
-  raylm.deploy: "0:config 1:overrides model app_name cluster_address host port api_key_file num_replicas"
+  raylm.deploy ServeConfig: "0:config 1:overrides model app_name cluster_address host port api_key_file num_replicas"
   raylm.evaluate EvaluateConfig: "0:config 1:overrides model against data tasks metrics rewards judge output system
     max_tokens max_rows num_replicas"
   raylm.explain: "0:run_dir! step row count trust_remote_code"
@@ -524,7 +524,7 @@ parameter:
   raylm.generate GenerateConfig: "0:config 1:prompts model data output adapter system max_tokens temperature top_p n
     max_rows num_replicas overwrite"
   raylm.merge_adapter: "0:adapter! 1:output! base dtype"
-  raylm.plan: "0:config 1:overrides model data method max_seq_len num_workers tokens_per_second memory_gib"
+  raylm.plan TrainConfig: "0:config 1:overrides model data method max_seq_len num_workers tokens_per_second memory_gib"
   raylm.push_to_hub: "0:model! 1:repository!"
   raylm.score ScoreConfig: "0:config 1:overrides model data output max_rows num_replicas overwrite"
   raylm.serve ServeConfig: "0:config 1:overrides model name adapter host port api_key_file max_model_len dtype

@@ -110,6 +110,7 @@ def list_all():
     commands = list(list_commands(_build_parser()))
     configs = {name: getattr(raylm, name) for name in map(name_settings, commands) if name}
     functions = {command.get_default("function"): name_settings(command) for command in commands}
+    functions |= {raylm.plan: "TrainConfig", raylm.deploy: "ServeConfig"}
     members = {"raylm": raylm.__all__}
     calls = {}
     for name in sorted(set(raylm.__all__) - {"__version__"}):
