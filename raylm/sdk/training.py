@@ -311,10 +311,10 @@ def read_if_stored(config: Source | SweepConfig) -> Source | SweepConfig:
     """Returns the settings in a command's first argument if that's a sweep's own file, or else the argument."""
     if isinstance(config, str | os.PathLike) and (file := Path(config)).name == "sweep.yaml" and file.is_file():
         from raylm.tuning.sweep_dir import MARKER
-        from raylm.tuning.sweep_file import read_sweep_file
+        from raylm.tuning.sweep_file import read_for_reuse
 
         if file.with_name(MARKER).is_file():
-            return read_sweep_file(file.parent)
+            return read_for_reuse(file.parent)
     return config
 
 

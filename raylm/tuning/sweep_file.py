@@ -36,6 +36,16 @@ def read_sweep_file(folder: Path) -> dict[str, Any]:
     return tree
 
 
+def read_for_reuse(folder: Path) -> dict[str, Any]:
+    """Like `read_sweep_file`, without the defaults that another search or scheduler would refuse."""
+    tree = read_sweep_file(folder)
+    for name, defaults in (("search", SearchConfig()), ("scheduler", SchedulerConfig())):
+        for key, default in defaults:
+            if isinstance(tree.get(name), dict) and tree[name].get(key) == default:
+                del tree[name][key]
+    return tree
+
+
 def keep_search(config: SweepConfig, original: SweepConfig) -> SweepConfig:
     """Fills in what a repeated command leaves open about its search and scheduler with the sweep's own values."""
     if isinstance(config.search, SearchConfig) and isinstance(original.search, SearchConfig):
