@@ -22,7 +22,7 @@ from raylm.cluster.discovery import (
     reach_cluster,
 )
 from raylm.cluster.local_ray import start_local_ray
-from raylm.cluster.ray_internals import has_started_ray, keep_sigterm_handler
+from raylm.cluster.ray_internals import has_started_ray, keep_sigterm_handler, require_token
 from raylm.errors import ClusterError
 from raylm.utils.cores import count_cores
 from raylm.utils.environment import set_default_variables, set_variables
@@ -140,6 +140,13 @@ _CONNECTIONS: list[_Connection] = []
 def _connect(ray: ModuleType, address: str | None, num_cpus: int) -> Iterator[None]:
     quiet_ray()
     remote = find_cluster(address)
+    with nullcontext() if remote else require_token(), _hold_connection(ray, address, remote, num_cpus):
+        yield
+
+
+@contextmanager
+def _hold_connection(ray: ModuleType, address: str | None, remote: str | None, num_cpus: int) -> Iterator[None]:
+    """Connects to the cluster at `remote`, which `address` stands for, or else starts a local Ray."""
     if remote:
         remote = reach_cluster(remote)
         runtime_env = {"env_vars": {LEVEL_VARIABLE: "debug"}} if is_verbose() else None

@@ -19,6 +19,8 @@ from functools import partial
 from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
+from raylm.utils.environment import set_variables
+
 if TYPE_CHECKING:
     from ray.air.execution._internal.tracked_actor_task import TrackedActorTask
     from ray.data import Dataset
@@ -111,6 +113,24 @@ def ignore_uv_run() -> Iterator[None]:
         yield
     finally:
         ray_constants.RAY_ENABLE_UV_RUN_RUNTIME_ENV = was_enabled
+
+
+@contextmanager
+def require_token() -> Iterator[None]:
+    """Turns on token authentication within the block, for this process and those that it starts. Ray reads the variable
+    only once, and has no public way to read it again."""
+    from ray._raylet import AuthenticationTokenLoader, Config  # type: ignore[attr-defined]
+
+    def read_mode() -> None:
+        Config.initialize("")
+        AuthenticationTokenLoader.instance().reset_cache()
+
+    try:
+        with set_variables({"RAY_AUTH_MODE": "token"}):
+            read_mode()
+            yield
+    finally:
+        read_mode()
 
 
 def size_object_store(free_bytes: int) -> int:
@@ -383,12 +403,10 @@ class DeploymentTarget:
     """The settings Serve uses to start a deployment's replicas.
 
     Attributes:
-        init_kwargs: Arguments of the constructor.
         env_vars: Variables of the replicas' runtime environment.
         options: Arguments of `Deployment.options` whose change would start or stop replicas.
     """
 
-    init_kwargs: Mapping[str, Any]
     env_vars: Mapping[str, str]
     options: dict[str, Any]
 
@@ -414,6 +432,23 @@ def read_pickled_kwargs(deployment: str, application: str) -> bytes:
     return info.replica_config.serialized_init_kwargs or b""
 
 
+@contextmanager
+def keep_results_pickled(marker: bytes) -> Iterator[None]:
+    """Makes remote calls return their result's pickle if it contains `marker`. Ray has no way to ask for that."""
+    from ray import cloudpickle
+
+    loads = cloudpickle.loads
+
+    def load_others(pickled: bytes, **options: Any) -> Any:
+        return bytes(pickled) if marker in bytes(pickled) else loads(pickled, **options)
+
+    vars(cloudpickle)["loads"] = load_others
+    try:
+        yield
+    finally:
+        vars(cloudpickle)["loads"] = loads
+
+
 def describe_deployment(info: "DeploymentInfo") -> DeploymentTarget:
     """Converts Serve's private description of a deployment for `read_deployment_target`."""
     autoscaling = info.deployment_config.autoscaling_config
@@ -424,7 +459,7 @@ def describe_deployment(info: "DeploymentInfo") -> DeploymentTarget:
         **{name: getattr(info.replica_config, name) for name in _REPLICA_OPTIONS},
     }
     runtime_env = info.replica_config.ray_actor_options.get("runtime_env") or {}
-    return DeploymentTarget(info.replica_config.init_kwargs, runtime_env.get("env_vars", {}), options)
+    return DeploymentTarget(runtime_env.get("env_vars", {}), options)
 
 
 def set_deployment_options(deployment: "Deployment", **options: Any) -> "Deployment":

@@ -214,8 +214,8 @@ class ServeArgs(ModelArgs):
     api_key_file: Literal["none"] | AbsolutePath | None = None
     """File containing the API key, or a YAML list of keys and their limits. Clients send the key as a bearer token,
     except for health checks and the chat page. Default: the VLLM_API_KEY environment variable, if set. `none` sets no
-    key, even when upgrading a server that had one. A VLLM_API_KEY in the serving node's environment is still enforced,
-    so unset it there too to turn authentication off."""
+    key, even if other machines can reach the server, or when upgrading one that had a key. A VLLM_API_KEY in the
+    serving node's environment is still enforced, so unset it there too to turn authentication off."""
     allowed_hosts: HostNames = ()
     """Extra names that a server without an API key accepts in the `Host` header on loopback, such as a reverse proxy's
     name. `localhost`, IP addresses and this machine's name always work."""
@@ -274,7 +274,7 @@ class ServeConfig(ServeArgs):
     route_prefix: str = "/"
     """Path prefix for the application, such as `/support`. OpenAI clients then use `/support/v1`."""
     host: str = Field(default="127.0.0.1", min_length=1)
-    """Address to listen on. Set an API key if it is not a loopback address."""
+    """Address to listen on. Unless it's a loopback address, the server needs an API key or `api_key_file=none`."""
     port: int = Field(default=8000, ge=1, le=65535)
     """Port to listen on."""
     proxy: Literal["auto", "haproxy", "python"] = "auto"

@@ -11,6 +11,7 @@ from raylm.config.serving import ModelArgs, ServeArgs, ServeConfig
 from raylm.engines.vllm_engine import make_cpu_environment
 from raylm.serving.middleware.api_keys import KEY_VARIABLE
 from raylm.serving.plan import PlannedModel, ServePlan, compute_version, plan_server
+from raylm.serving.proxy import find_host
 from raylm.serving.request_cost import MAX_ENTRIES
 from raylm.utils.log_level import LEVEL_VARIABLE, is_verbose
 
@@ -47,7 +48,8 @@ def plan_for_serve(args: ServeArgs) -> ServePlan:
     Doesn't require the replicas to fit yet, because KubeRay deploys as soon as the head node is up, and an autoscaler
     adds their nodes afterward.
     """
-    return plan_server(ServeConfig.model_validate(args.model_dump(exclude_unset=True)), may_grow=True)
+    config = ServeConfig.model_validate({**args.model_dump(exclude_unset=True), "host": find_host()})
+    return plan_server(config, may_grow=True)
 
 
 def build_application(

@@ -10,7 +10,7 @@ from collections.abc import Collection, Mapping
 from raylm.cluster.ray_internals import list_route_prefixes
 from raylm.config.serving import ServeConfig
 from raylm.errors import ServingError, join_names
-from raylm.serving.plan import ServePlan, warn_if_open
+from raylm.serving.plan import ServePlan, check_open_access
 from raylm.serving.proxy import HttpProxy, find_proxy
 from raylm.serving.running_plan import find_target_plan, is_raylm_application, list_raylm_applications
 from raylm.serving.status import OWN_APPLICATION_REMEDY
@@ -40,8 +40,8 @@ def describe_application(app_name: str) -> str:
 
 
 def check_other_applications(plan: ServePlan) -> None:
-    """Raises ServingError if the plan would take requests from another application or lose requests to one.
-    Warns if Serve's address differs from the plan's."""
+    """Raises ServingError if the plan would take requests from another application or lose requests to one, or if
+    Serve's address needs an API key. Warns if Serve's address differs from the plan's."""
     config = plan.config
     route_prefixes = list_route_prefixes()
     if config.app_name not in route_prefixes:  # an upgrade keeps its prefix, whatever has been deployed since
@@ -50,8 +50,7 @@ def check_other_applications(plan: ServePlan) -> None:
     if proxy is None:
         return
     _warn_about_unused_address(config, proxy)
-    if proxy.host != config.host:
-        warn_if_open(plan.admission, proxy.host)
+    check_open_access(plan, proxy.host)
 
 
 def hides_routes(inner_prefix: str, server_prefix: str) -> bool:

@@ -14,14 +14,14 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from typing import Any
 
-from pydantic import Field
+from pydantic import Field, field_validator
 
 from raylm.cluster.connection import connect_to_ray, would_start_ray
 from raylm.cluster.hardware import find_hardware
 from raylm.cluster.nodes import find_nodes
 from raylm.cluster.placement import Demand, Node, should_use_gpus
 from raylm.cluster.waiting import hold_gpu_node
-from raylm.config.base import BaseConfig
+from raylm.config.base import BaseConfig, ValueT
 from raylm.config.engine import check_engine_keys, count_engine_gpus, make_engine_paths_absolute, spans_nodes
 from raylm.config.load import load_config
 from raylm.config.serving import ModelArgs, ServeArgs, ServeConfig
@@ -30,7 +30,7 @@ from raylm.engines.speculative import check_speculation_conflicts, make_draft_pa
 from raylm.engines.tensor_parallel import Split, has_own_layout, plan_split
 from raylm.engines.tool_parsers import find_tokenizer_folder
 from raylm.engines.vllm_engine import add_hf_overrides, check_hub_weights, choose_engine_dtype, load_rope_overrides
-from raylm.errors import ConfigError, RaylmError
+from raylm.errors import ConfigError, RaylmError, ServingError
 from raylm.models.files.download import fetch_model
 from raylm.models.files.folder import locate_model, resolve_model_folder
 from raylm.models.files.hub_snapshot import resolve_commit
@@ -56,6 +56,7 @@ from raylm.serving.engine_args import (
 )
 from raylm.serving.lora.checks import resolve_adapters
 from raylm.serving.middleware.admission import AdmissionSettings, load_admission_settings
+from raylm.serving.middleware.api_keys import KEY_VARIABLE, NO_KEY
 from raylm.storage.urls import LOOPBACK
 from raylm.version import __version__
 
@@ -70,7 +71,15 @@ _DEPLOYMENT_KEYS = {"num_replicas", "target_ongoing_requests", "downscale_delay_
 """Settings that Serve changes without restarting replicas, unless `uses_all_cores` changes with them."""
 
 
-class PlannedModel(BaseConfig):
+class _Planned(BaseConfig):
+    @field_validator("*", mode="before")
+    @classmethod
+    def read_value(cls, value: ValueT, info: object) -> ValueT:
+        """A plan's values never come from YAML, so they already have their types."""
+        return value
+
+
+class PlannedModel(_Planned):
     """One model, ready for deployment."""
 
     args: ModelArgs
@@ -102,7 +111,7 @@ class PlannedModel(BaseConfig):
         return [f"{self.args.name}:{adapter}" for adapter in self.adapters]
 
 
-class ServePlan(BaseConfig):
+class ServePlan(_Planned):
     """A server plan. Its JSON form contains no API keys."""
 
     config: ServeConfig
@@ -164,7 +173,6 @@ def plan_server(
     admission = load_admission_settings(config)
     if config.tls_cert_file and config.tls_key_file:
         check_tls(config.tls_cert_file, config.tls_key_file)
-    warn_if_open(admission, config.host)
     entries = split_models(config)
     has_gateway = _needs_gateway(config, entries, admission)
     replica_admission = None if has_gateway else admission
@@ -175,6 +183,7 @@ def plan_server(
         models.append(model)
     plan = ServePlan(config=config, models=tuple(models), admission=admission, has_gateway=has_gateway)
     check(plan)
+    check_open_access(plan, config.host)  # after `check`, which can name the keys that an upgrade would lose
     for index, model in enumerate(plan.models):
         with _name_entry_in_errors(config, index, model.requested):
             sized = _split_replica(model, config, running, waits=waits)
@@ -186,10 +195,14 @@ def plan_server(
     return plan.replace({"models": tuple(models)})
 
 
-def warn_if_open(admission: AdmissionSettings, host: str) -> None:
-    """Warns if other machines can use the server without an API key. `host` is the listening address."""
-    if not admission.keys and host not in LOOPBACK:
-        logger.warning("host %s is reachable from other machines without an API key: set api_key_file", host)
+def check_open_access(plan: ServePlan, host: str) -> None:
+    """Raises ServingError if other machines could use a server on `host` without a key, unless the user chose that."""
+    if not (plan.admission.keys or host in LOOPBACK or plan.config.api_key_file == NO_KEY):
+        remedy = (
+            f"Set api_key_file=FILE with a key on its first line, or {KEY_VARIABLE}. "
+            f"To let anyone use the server, set api_key_file={NO_KEY}."
+        )
+        raise ServingError(f"host {host}", "is reachable from other machines, but the server has no API key.", remedy)
 
 
 def split_models(config: ServeArgs) -> list[ModelArgs]:

@@ -180,6 +180,15 @@ def find_proxy() -> HttpProxy | None:
     return HttpProxy(options.host or LOOPBACK[0], options.port, "running", bool(options.ssl_certfile))
 
 
+def find_host() -> str:
+    """Returns the address that Serve listens on, whoever started it, or else the one that `serve run` would choose."""
+    import ray
+    from ray.serve.config import HTTPOptions
+
+    proxy = find_proxy() if ray.is_initialized() else None
+    return proxy.host if proxy else HTTPOptions().host or LOOPBACK[0]
+
+
 def shut_down_if_empty() -> bool:
     """Shuts Serve down if it has no applications, and returns whether it did."""
     from ray import serve

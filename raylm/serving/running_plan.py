@@ -3,29 +3,35 @@
 Each deployment gets the plan as a constructor argument (application.py). Serve keeps the old arguments until a
 deployment's version changes, so each copy is only up to date about its own deployment: an engine's model, or the
 gateway's keys, limits and model list. Serve's `user_config` isn't used, because updating it pauses a replica's traffic.
+
+Another release may have pickled the plan, so it's read like a stored file (docs/architecture.md#stored-formats).
 """
 
 from collections.abc import Callable, Mapping
-from dataclasses import fields, is_dataclass
 from functools import partial
 from typing import TYPE_CHECKING
 
 from raylm.cluster.ray_internals import (
     DeploymentTarget,
+    keep_results_pickled,
     list_route_prefixes,
     read_deployment_target,
     read_pickled_kwargs,
 )
-from raylm.config.base import BaseConfig
 from raylm.errors import ServingError, first_line
 from raylm.serving.application import GATEWAY_DEPLOYMENT, DeploymentOptions
 from raylm.serving.middleware.api_keys import KEY_VARIABLE, make_single_key
 from raylm.serving.plan import DIRECT_DEPLOYMENT, ServePlan
 from raylm.serving.status import OWN_APPLICATION_REMEDY, find_application, list_applications
+from raylm.stored.pickles import read_pickle
+from raylm.stored.reader import Stored
 
 if TYPE_CHECKING:
     from ray.serve.schema import DeploymentStatusOverview
 
+SERVE_PLAN = Stored("serve plan", ServePlan)
+_PLAN_MODULE = b"raylm.serving.plan"
+"""Occurs in the pickle of every release's plan."""
 _REPLICA_TIMEOUT_S = 30.0
 
 
@@ -66,12 +72,11 @@ def read_running_plans(app_name: str) -> list[ServePlan]:
         plans = [_assemble_plan(deployments, read_serving)]
         if application.status == "DEPLOYING":
             plans.append(_assemble_plan(deployments, partial(_read_target, app_name)))
-        _read_every_field(plans)
         ingress = read_deployment_target(_get_ingress_name(deployments), app_name)
     except Exception as error:  # another program pickled the arguments, so unpickling can raise anything
         problem = (
             f"cannot determine what the application {app_name!r} runs ({type(error).__name__}: {first_line(error)}). "
-            "It is being updated, or was started by another version of raylm."
+            "It is being updated, or was started by a later version of raylm."
         )
         remedy = (
             f"Try again, or use that version. If it is yours, raylm deploy --delete app_name={app_name} removes it."
@@ -92,7 +97,7 @@ def find_target_plan(app_name: str) -> ServePlan | None:
         return None
     try:
         return _assemble_plan(application.deployments, partial(_read_target, app_name))
-    except Exception:  # another version of raylm may have pickled the plan, so unpickling can raise anything
+    except Exception:  # a later version of raylm may have pickled the plan, so unpickling can raise anything
         return None
 
 
@@ -115,7 +120,7 @@ def _has_raylm_deployments(app_name: str, deployments: Mapping[str, "DeploymentS
     others = [name for name in deployments if name != ingress]
     if ingress not in deployments or not all(name.startswith(f"{DIRECT_DEPLOYMENT}-") for name in others):
         return False
-    return ServePlan.__module__.encode() in read_pickled_kwargs(ingress, app_name)
+    return _PLAN_MODULE in read_pickled_kwargs(ingress, app_name)
 
 
 def _get_ingress_name(deployments: Mapping[str, "DeploymentStatusOverview"]) -> str:
@@ -147,21 +152,9 @@ def _assemble_plan(
     return plan.replace({"models": tuple(models)})
 
 
-def _read_every_field(value: object) -> None:
-    """Raises AttributeError if another version of raylm pickled a value without one of this version's fields."""
-    if isinstance(value, BaseConfig):
-        value = [getattr(value, name) for name in type(value).model_fields]
-    elif is_dataclass(value):
-        value = [getattr(value, field.name) for field in fields(value)]
-    if isinstance(value, list | tuple):
-        for part in value:
-            _read_every_field(part)
-
-
 def _read_target(app_name: str, deployment: str) -> ServePlan:
     """Returns the plan that Serve gives a deployment's new replicas. Works even if no replica is running."""
-    plan: ServePlan = read_deployment_target(deployment, app_name).init_kwargs["plan"]
-    return plan
+    return SERVE_PLAN.parse(read_pickle(read_pickled_kwargs(deployment, app_name))["plan"])
 
 
 def _read_from_replicas(app_name: str, deployment: str) -> list[ServePlan]:
@@ -169,4 +162,6 @@ def _read_from_replicas(app_name: str, deployment: str) -> list[ServePlan]:
     from ray import serve
 
     handle = serve.get_deployment_handle(deployment, app_name)
-    return list(handle.broadcast("read_plan").results(timeout_s=_REPLICA_TIMEOUT_S))
+    with keep_results_pickled(_PLAN_MODULE):
+        pickles = handle.broadcast("read_plan").results(timeout_s=_REPLICA_TIMEOUT_S)
+    return [SERVE_PLAN.parse(read_pickle(pickled)) for pickled in pickles]

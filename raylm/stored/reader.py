@@ -19,6 +19,9 @@ _CONTAINS = {
     "checkpoint": {"attempts.*": "attempt"},
     "attempt": {"settings": "settings"},
     "generation": {"unfinished.settings": "inference settings", "finished.run.settings": "inference settings"},
+    "serve plan": dict.fromkeys(
+        ("config", "config.models.*", "models.*.requested", "models.*.args", "admission"), "serving settings"
+    ),
 }
 """A kind -> the keys under which it holds other kinds."""
 _LISTS_SETTINGS = {"attempt": ("given",), "trial": ("settings",), "sweep": ("base", "set", "space")}

@@ -100,5 +100,15 @@ def test_a_sweep_outlives_its_cluster_and_its_winner_is_served(hosts: Callable[.
     assert not list(four.folder.glob("h1/mnt/**/*.safetensors"))
 
     skip_without_vllm()
-    call(*SUBMIT, "raylm", "deploy", "s3://runs/sweep/best", "name=m", "host=0.0.0.0", "kv_cache_gib=0.1", "num_cpus=2")
+    call(
+        *SUBMIT,
+        "raylm",
+        "deploy",
+        "s3://runs/sweep/best",
+        "name=m",
+        "host=0.0.0.0",
+        "api_key_file=none",
+        "kv_cache_gib=0.1",
+        "num_cpus=2",
+    )
     assert json.loads(call("python", "-c", ASK))["usage"]["completion_tokens"] == 4

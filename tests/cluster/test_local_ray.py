@@ -20,6 +20,22 @@ with connect_to_ray(None, num_cpus=1) as ray:
     print(ray.get(ray.remote(lambda: sys.prefix).remote()))
 """
 
+TOKEN_PROGRAM = """
+import os
+import subprocess
+import sys
+from raylm.cluster.connection import connect_to_ray
+
+ASK = "import sys; from ray._raylet import GcsClient; GcsClient(address=sys.argv[1]).internal_kv_get(b'a', timeout=5)"
+with connect_to_ray("local", num_cpus=1) as ray:
+    assert ray.get(ray.remote(lambda: 7).remote()) == 7
+    command = [sys.executable, "-c", ASK, ray.get_runtime_context().gcs_address]
+    subprocess.run(command, check=True)
+    refused = subprocess.run(command, env={**os.environ, "RAY_AUTH_MODE": "disabled"}, capture_output=True, text=True)
+    assert refused.returncode and "token" in refused.stderr, refused.stderr
+assert os.environ["RAY_AUTH_MODE"] == "disabled"
+"""
+
 RETRY_PROGRAM = """
 import psutil
 from ray._private.node import Node
@@ -82,6 +98,14 @@ def test_under_uv_run_a_local_ray_uses_the_same_environment(tmp_path: Path) -> N
     command = [uv, "run", "--no-project", "--offline", "--python", sys.executable, "program.py"]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=120)
     assert done.stdout.strip() == sys.prefix, done.stderr
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("ray_dir")
+def test_a_local_ray_needs_a_token_even_if_rays_default_is_none(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("RAY_AUTH_MODE", "disabled")
+    done = subprocess.run([sys.executable, "-c", TOKEN_PROGRAM], capture_output=True, text=True, timeout=300)
+    assert done.returncode == 0, done.stderr
 
 
 @pytest.mark.slow

@@ -96,5 +96,5 @@ def test_a_run_survives_a_kill_during_an_upload(hosts: Callable[..., Hosts], tmp
     assert download() == objects
 
     skip_without_vllm()
-    call("raylm", "deploy", result["run_dir"], "name=m", "host=0.0.0.0", "kv_cache_gib=0.1")
+    call("raylm", "deploy", result["run_dir"], "name=m", "host=0.0.0.0", "api_key_file=none", "kv_cache_gib=0.1")
     assert json.loads(call("python", "-c", ASK))["usage"]["completion_tokens"] == 4

@@ -119,7 +119,7 @@ def test_a_preemption_notice_leads_to_a_checkpoint(three: Hosts) -> None:
 @pytest.mark.needs_vllm
 def test_a_replica_on_another_host_responds(three: Hosts) -> None:
     """Leaves Ray Serve running, so it comes last."""
-    options = ["name=m", "host=0.0.0.0", "kv_cache_gib=0.1"]
+    options = ["name=m", "host=0.0.0.0", "api_key_file=none", "kv_cache_gib=0.1"]
     code, output = three.run("h1", "raylm", "deploy", "/mnt/model", *options, timeout_s=900)
     assert code == 0, output
     code, output = three.run("h1", "python", "-c", ASK)

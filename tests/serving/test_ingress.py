@@ -22,7 +22,7 @@ from tests.serving.in_process import make_plan, serve_in_process
 def test_only_a_public_server_without_a_key_warns(
     host: str, has_key: bool, warns: bool, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(ingress, "_find_host", lambda: host)
+    monkeypatch.setattr(ingress, "find_host", lambda: host)
     admission = AdmissionSettings(access_log=False)
     if has_key:
         admission = admission.with_fallback_key(make_single_key("sk-0123456789abcdef"))
@@ -73,7 +73,7 @@ def test_a_server_on_loopback_refuses_and_counts_names_that_are_not_allowed(
     host: str, name: str, status: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     counted = mock.Mock()
-    monkeypatch.setattr(ingress, "_find_host", lambda: host)
+    monkeypatch.setattr(ingress, "find_host", lambda: host)
     monkeypatch.setattr(ingress, "make_request_counter", lambda: counted)
     plan = make_plan({"model": "m", "api_key_file": "none", "allowed_hosts": "llm.example", "access_log": False})
     client = TestClient(asyncio.run(ingress.add_admission(Starlette(), plan.admission)), base_url="http://127.0.0.1")

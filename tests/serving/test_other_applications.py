@@ -61,10 +61,11 @@ def test_a_new_application_may_not_share_routes_with_another(shared_serve: None,
         check_other_applications(make_plan({"model": "m", "route_prefix": prefix}))
 
 
-def test_an_upgrade_on_a_public_serve_warns_of_the_missing_key_and_the_ignored_port(
+def test_an_upgrade_on_a_public_serve_needs_a_key_and_warns_of_the_ignored_port(
     shared_serve: None, caplog: pytest.LogCaptureFixture
 ) -> None:
-    settings = {"model": "m", "app_name": "ours", "route_prefix": "/a", "port": 9000, "api_key_file": "none"}
-    check_other_applications(make_plan(settings))
-    assert "api_key_file" in caplog.text
+    settings = {"model": "m", "app_name": "ours", "route_prefix": "/a", "port": 9000}
+    with pytest.raises(ServingError, match=r"^host 0\.0\.0\.0: .*api_key_file=none"):
+        check_other_applications(make_plan(settings))
+    check_other_applications(make_plan({**settings, "api_key_file": "none"}))
     assert "port=8000" in caplog.text

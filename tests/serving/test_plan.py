@@ -7,7 +7,8 @@ from typing import Any
 import pytest
 from safetensors.torch import save_file
 
-from raylm.errors import RaylmError
+from raylm.errors import RaylmError, ServingError
+from raylm.serving import build_app
 from tests.serving.in_process import make_plan
 from tests.support.fake_hub import FakeHub
 
@@ -31,10 +32,22 @@ def test_limits_that_replicas_would_multiply_get_a_gateway(
     assert plan.has_gateway == has_gateway
 
 
-@pytest.mark.parametrize(("host", "warns"), [("0.0.0.0", True), ("127.0.0.1", False)])
-def test_a_public_host_without_a_key_warns(host: str, warns: bool, caplog: pytest.LogCaptureFixture) -> None:
-    make_plan({"model": "m", "host": host, "api_key_file": "none"})
-    assert ("api_key_file" in caplog.text) == warns
+def test_a_public_host_needs_a_key_or_an_explicit_none(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv("VLLM_API_KEY", raising=False)
+    public = {"model": "m", "host": "0.0.0.0"}
+    with pytest.raises(ServingError, match=r"^host 0\.0\.0\.0: .*api_key_file=FILE.*api_key_file=none"):
+        make_plan(public)
+    assert not make_plan({**public, "api_key_file": "none"}).admission.keys
+    monkeypatch.setenv("VLLM_API_KEY", "s3cret")
+    assert make_plan(public).admission.keys
+
+
+def test_a_serve_config_on_a_public_host_needs_a_key(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv("VLLM_API_KEY", raising=False)
+    monkeypatch.setattr("raylm.serving.application.find_host", lambda: "0.0.0.0")
+    with pytest.raises(ServingError, match="has no API key"):
+        build_app({"model": "m"})
+    build_app({"model": "m", "api_key_file": "none"})
 
 
 @pytest.mark.parametrize(

@@ -1,6 +1,7 @@
 """`raylm deploy` asks the application that runs, also if another program has started it."""
 
 import json
+import pickle
 import shlex
 from collections.abc import Iterator
 from pathlib import Path
@@ -216,9 +217,10 @@ def test_each_part_of_a_running_plan_comes_from_the_deployment_that_has_it(monke
     """The gateway dates from version 1, and the engine is being upgraded from 2 to 3."""
     monkeypatch.delenv("VLLM_API_KEY", raising=False)
     first, second, third = (make_plan({"model": "m", "gateway": "always", "engine.seed": seed}) for seed in (1, 2, 3))
+    plans = {"gateway": first, "engine-m": third}
     targets = {
-        "gateway": DeploymentTarget({"plan": first}, {"VLLM_API_KEY": "s3cret"}, {"version": "1"}),
-        "engine-m": DeploymentTarget({"plan": third}, {}, {"version": "3"}),
+        "gateway": DeploymentTarget({"VLLM_API_KEY": "s3cret"}, {"version": "1"}),
+        "engine-m": DeploymentTarget({}, {"version": "3"}),
     }
     deployments = {
         "gateway": SimpleNamespace(status="HEALTHY", replica_states={"RUNNING": 1}),
@@ -227,7 +229,7 @@ def test_each_part_of_a_running_plan_comes_from_the_deployment_that_has_it(monke
     applications = {"mine": SimpleNamespace(status="DEPLOYING", deployments=deployments)}
     monkeypatch.setattr(running_plan, "find_application", applications.get)
     monkeypatch.setattr(running_plan, "read_deployment_target", lambda name, _: targets[name])
-    monkeypatch.setattr(running_plan, "read_pickled_kwargs", lambda *_: b"raylm.serving.plan")
+    monkeypatch.setattr(running_plan, "read_pickled_kwargs", lambda name, _: pickle.dumps({"plan": plans[name]}))
     monkeypatch.setattr(running_plan, "list_route_prefixes", lambda: {"mine": "/team"})
     monkeypatch.setattr(running_plan, "_read_from_replicas", lambda *_: [third, second])
     serving, starting = running_plan.read_running_plans("mine")

@@ -1,5 +1,6 @@
 """An upgrade removes nothing from a running server that its command does not drop."""
 
+import pickle
 import shlex
 from collections.abc import Iterator
 from pathlib import Path
@@ -17,8 +18,9 @@ from raylm.config.serving import ServeConfig
 from raylm.errors import ServingError
 from raylm.serving.application import build_application, make_surge_options
 from raylm.serving.plan import ServePlan, plan_server
-from raylm.serving.running_plan import _add_key_from_environment, _read_every_field
+from raylm.serving.running_plan import SERVE_PLAN, _add_key_from_environment
 from raylm.serving.upgrade import check_upgrade
+from raylm.stored.pickles import read_pickle
 from tests.serving.lora.support import build_adapter
 
 EVERYTHING = (
@@ -218,11 +220,6 @@ def test_keeping_a_nested_setting_does_not_undo_a_change_next_to_it() -> None:
     upgrade(running, "a 'engine.limit_mm_per_prompt={image: 2, video: 1, audio: 0}'")
 
 
-@pytest.mark.parametrize("field", ["requested", "allowed_hosts", "drop_settings"])
-def test_a_plan_from_a_version_with_fewer_fields_is_unreadable(field: str) -> None:
+def test_the_running_plan_reads_back_whole() -> None:
     plan = plan_of(f"a {EVERYTHING}")
-    _read_every_field([plan])
-    owners = {"requested": plan.models[0], "allowed_hosts": plan.admission, "drop_settings": plan.config}
-    object.__delattr__(owners[field], field)
-    with pytest.raises(AttributeError, match=field):
-        _read_every_field([plan])
+    assert SERVE_PLAN.parse(read_pickle(pickle.dumps(plan))) == plan

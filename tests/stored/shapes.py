@@ -10,6 +10,7 @@ from pydantic import TypeAdapter
 
 from raylm.config.generate import GenerateConfig
 from raylm.config.score import ScoreConfig
+from raylm.config.serving import LimitsConfig, ServeConfig
 from raylm.config.sweep import SweepConfig
 from raylm.config.train import TrainConfig
 from raylm.optim.registry import OPTIMIZERS
@@ -23,8 +24,10 @@ from raylm.stored.reader import Stored
 from tests.support.source_files import FILES, ROOT
 
 SHAPES_FILE = Path(__file__).with_name("shapes.json")
-_OWN_KINDS = {"Attempt", "ResultBatch"}
+_OWN_KINDS = {"Attempt", "ResultBatch", "ServeConfig", "ModelArgs", "LimitsConfig"}
 """Types that other kinds contain, but that have their own entries."""
+_OPEN_KINDS = {"metrics", "serving settings"}
+"""Kinds whose new keys need no entry."""
 _UNSTABLE_DEFAULTS = {"format", "version"}
 
 
@@ -36,6 +39,9 @@ def list_shapes():
         shapes["settings"][f"optimizer.options.{name}"] = " ".join(sorted(spec.options))
     shapes["sweep"] = describe(TypeAdapter(SweepConfig), with_defaults=True)
     shapes["inference settings"] = _merge(map(TypeAdapter, (ScoreConfig, GenerateConfig)))
+    shapes["serving settings"] = describe(TypeAdapter(ServeConfig), with_defaults=False) | {
+        f"limits.{key}": value for key, value in describe(TypeAdapter(LimitsConfig), with_defaults=False).items()
+    }
     kinds = _list_subclasses(Event)
     shapes["event"] = _merge(map(TypeAdapter, kinds)) | {"kind": " | ".join(sorted(kind.__name__ for kind in kinds))}
     shapes["metrics"] = dict.fromkeys(METRIC_NAMES, "number")
@@ -58,7 +64,7 @@ def find_unlisted(before, now, changes):
         own = [change for change in changes if change.kind == kind]
         listed = [change.key for change in own] + [change.to for change in own if isinstance(change, Renamed)]
         for key in sorted(old | new):
-            is_free = key not in old and (kind == "metrics" or key.startswith("optimizer.options."))
+            is_free = key not in old and (kind in _OPEN_KINDS or key.startswith("optimizer.options."))
             is_listed = any(f"{key}.".startswith(f"{prefix}.") for prefix in listed)
             if old.get(key) != new.get(key) and not (is_listed or is_free):
                 unlisted.append(f"{kind}: {key} was {old.get(key, 'absent')} and is now {new.get(key, 'absent')}")
