@@ -433,16 +433,16 @@ def read_pickled_kwargs(deployment: str, application: str) -> bytes:
 
 
 @contextmanager
-def keep_results_pickled(marker: bytes) -> Iterator[None]:
-    """Makes remote calls return their result's pickle if it contains `marker`. Ray has no way to ask for that."""
+def unpickle_results_with(read: Callable[[bytes], Any], marker: bytes) -> Iterator[None]:
+    """Makes `read` unpickle the results of remote calls that contain `marker`. Ray never hands out the pickle."""
     from ray import cloudpickle
 
     loads = cloudpickle.loads
 
-    def load_others(pickled: bytes, **options: Any) -> Any:
-        return bytes(pickled) if marker in bytes(pickled) else loads(pickled, **options)
+    def load(pickled: bytes, **options: Any) -> Any:
+        return read(bytes(pickled)) if marker in bytes(pickled) else loads(pickled, **options)
 
-    vars(cloudpickle)["loads"] = load_others
+    vars(cloudpickle)["loads"] = load
     try:
         yield
     finally:

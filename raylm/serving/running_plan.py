@@ -13,10 +13,10 @@ from typing import TYPE_CHECKING
 
 from raylm.cluster.ray_internals import (
     DeploymentTarget,
-    keep_results_pickled,
     list_route_prefixes,
     read_deployment_target,
     read_pickled_kwargs,
+    unpickle_results_with,
 )
 from raylm.errors import ServingError, first_line
 from raylm.serving.application import GATEWAY_DEPLOYMENT, DeploymentOptions
@@ -162,6 +162,6 @@ def _read_from_replicas(app_name: str, deployment: str) -> list[ServePlan]:
     from ray import serve
 
     handle = serve.get_deployment_handle(deployment, app_name)
-    with keep_results_pickled(_PLAN_MODULE):
-        pickles = handle.broadcast("read_plan").results(timeout_s=_REPLICA_TIMEOUT_S)
-    return [SERVE_PLAN.parse(read_pickle(pickled)) for pickled in pickles]
+    with unpickle_results_with(read_pickle, _PLAN_MODULE):
+        trees = handle.broadcast("read_plan").results(timeout_s=_REPLICA_TIMEOUT_S)
+    return [SERVE_PLAN.parse(tree) for tree in trees]

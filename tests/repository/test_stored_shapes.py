@@ -13,7 +13,7 @@ def test_every_change_of_shape_has_an_entry():
     frozen = json.loads(SHAPES_FILE.read_text())
     shapes = list_shapes()
     assert find_unlisted(frozen["shapes"], shapes, CHANGES[frozen["num_changes"] :]) == []
-    assert {change.kind for change in CHANGES} <= {*shapes, "serving settings", "ui settings", "vocabulary settings"}
+    assert {change.kind for change in CHANGES} <= {*shapes, "ui settings", "vocabulary settings"}
     assert frozen == {"num_changes": len(CHANGES), "shapes": shapes}, "run: python -m tests.stored.shapes"
 
 

@@ -16,7 +16,7 @@ from raylm.config.load import load_config
 from raylm.config.serving import DEFAULT_APP_NAME, ServeArgs, ServeConfig
 from raylm.errors import ServingError
 from raylm.serving import build_app, running_plan
-from raylm.serving.application import _make_model_deployment, build_application
+from raylm.serving.application import _make_model_deployment, build_application, plan_for_serve
 from raylm.serving.deploy import (
     _replace_application,
     delete_deployment,
@@ -37,7 +37,7 @@ from tests.support.waiting import wait_until
 
 @pytest.fixture(scope="module")
 def serve_url(ray_cluster: Any) -> Iterator[str]:
-    with run_proxy(ServeConfig(model="m", port=free_port(), proxy="python")) as proxy:
+    with run_proxy(ServeConfig(model="m", host="localhost", port=free_port(), proxy="python")) as proxy:
         yield proxy.url
 
 
@@ -160,6 +160,13 @@ def test_the_start_times_out_only_once_progress_stalls(served_model_dir: Path, m
     with pytest.raises(ServingError, match="start_timeout_s"):
         wait_for_application(plan, "")
     assert minutes == 40
+
+
+def test_the_task_that_builds_a_serve_config_knows_the_host(url: str, served_model_dir: Path) -> None:
+    import ray
+
+    plan = ray.get(ray.remote(num_cpus=0)(plan_for_serve).remote(ServeArgs(model=str(served_model_dir))))
+    assert plan.config.host == "localhost"
 
 
 def test_an_application_of_another_program_is_never_changed(url: str, served_model_dir: Path) -> None:
