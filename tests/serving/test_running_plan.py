@@ -1,6 +1,7 @@
 """`raylm deploy` asks the application that runs, also if another program has started it."""
 
 import json
+import pickle
 import shlex
 from collections.abc import Iterator
 from pathlib import Path
@@ -15,7 +16,7 @@ from raylm.config.load import load_config
 from raylm.config.serving import DEFAULT_APP_NAME, ServeArgs, ServeConfig
 from raylm.errors import ServingError
 from raylm.serving import build_app, running_plan
-from raylm.serving.application import _make_model_deployment, build_application
+from raylm.serving.application import _make_model_deployment, build_application, plan_for_serve
 from raylm.serving.deploy import (
     _replace_application,
     delete_deployment,
@@ -36,7 +37,7 @@ from tests.support.waiting import wait_until
 
 @pytest.fixture(scope="module")
 def serve_url(ray_cluster: Any) -> Iterator[str]:
-    with run_proxy(ServeConfig(model="m", port=free_port(), proxy="python")) as proxy:
+    with run_proxy(ServeConfig(model="m", host="localhost", port=free_port(), proxy="python")) as proxy:
         yield proxy.url
 
 
@@ -161,6 +162,13 @@ def test_the_start_times_out_only_once_progress_stalls(served_model_dir: Path, m
     assert minutes == 40
 
 
+def test_the_task_that_builds_a_serve_config_knows_the_host(url: str, served_model_dir: Path) -> None:
+    import ray
+
+    plan = ray.get(ray.remote(num_cpus=0)(plan_for_serve).remote(ServeArgs(model=str(served_model_dir))))
+    assert plan.config.host == "localhost"
+
+
 def test_an_application_of_another_program_is_never_changed(url: str, served_model_dir: Path) -> None:
     """It has the default name, and its deployment has the name of raylm's."""
     from ray import serve
@@ -216,9 +224,10 @@ def test_each_part_of_a_running_plan_comes_from_the_deployment_that_has_it(monke
     """The gateway dates from version 1, and the engine is being upgraded from 2 to 3."""
     monkeypatch.delenv("VLLM_API_KEY", raising=False)
     first, second, third = (make_plan({"model": "m", "gateway": "always", "engine.seed": seed}) for seed in (1, 2, 3))
+    plans = {"gateway": first, "engine-m": third}
     targets = {
-        "gateway": DeploymentTarget({"plan": first}, {"VLLM_API_KEY": "s3cret"}, {"version": "1"}),
-        "engine-m": DeploymentTarget({"plan": third}, {}, {"version": "3"}),
+        "gateway": DeploymentTarget({"VLLM_API_KEY": "s3cret"}, {"version": "1"}),
+        "engine-m": DeploymentTarget({}, {"version": "3"}),
     }
     deployments = {
         "gateway": SimpleNamespace(status="HEALTHY", replica_states={"RUNNING": 1}),
@@ -227,7 +236,7 @@ def test_each_part_of_a_running_plan_comes_from_the_deployment_that_has_it(monke
     applications = {"mine": SimpleNamespace(status="DEPLOYING", deployments=deployments)}
     monkeypatch.setattr(running_plan, "find_application", applications.get)
     monkeypatch.setattr(running_plan, "read_deployment_target", lambda name, _: targets[name])
-    monkeypatch.setattr(running_plan, "read_pickled_kwargs", lambda *_: b"raylm.serving.plan")
+    monkeypatch.setattr(running_plan, "read_pickled_kwargs", lambda name, _: pickle.dumps({"plan": plans[name]}))
     monkeypatch.setattr(running_plan, "list_route_prefixes", lambda: {"mine": "/team"})
     monkeypatch.setattr(running_plan, "_read_from_replicas", lambda *_: [third, second])
     serving, starting = running_plan.read_running_plans("mine")
