@@ -204,8 +204,9 @@ class DataConfig(BaseConfig):
     """Which tokens to train on: every assistant turn, only the last one, or all tokens. Plain text always trains on
     every token."""
     max_seq_len: Annotated[int, Field(ge=8)] | Literal["auto"] = "auto"
-    """Maximum sequence length in tokens. `auto`: 4,096, or in online training the prompts plus `rollout.max_tokens`,
-    but no more than the model's context. A generous limit costs no memory unless the data is that long."""
+    """Maximum sequence length in tokens. `auto`: 4,096, or as much as the rows need, up to the model's context. It
+    skips only rare outliers, and stops the run if more rows don't fit. In online training, it's the prompts plus
+    `rollout.max_tokens`. A generous limit costs no memory unless the data is that long."""
     chunk_len: Annotated[int, Field(ge=8)] | None = None
     """Maximum tokens in a chunk of plain text. Default: `max_seq_len` if you set it, otherwise 1,024."""
     truncation: Literal["split", "drop", "keep_start", "keep_end"] = "split"
@@ -218,6 +219,9 @@ class DataConfig(BaseConfig):
     """Maps role names in the data to system, user, assistant, tool, or tool_call (a turn that calls tools, as JSON)."""
     allow_special_tokens: bool = False
     """Tokenize special tokens written in messages as control tokens. If false, they're treated as plain text."""
+    allow_eval_overlap: bool = False
+    """Also train on rows that are in `data.eval`. By default they're left out of training, since they would make the
+    validation loss too low."""
     allow_image_paths: bool = True
     """Load images from the paths and URLs in rows. If false, only `data:` URLs are allowed, and rows with other images
     are malformed. Turn it off for data from people who shouldn't be able to read this machine's files."""

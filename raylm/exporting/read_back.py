@@ -129,7 +129,7 @@ def export_and_read_back(
 
 
 def read_back_adapter(trained: "PreTrainedModel", base: "PreTrainedModel", folder: Path, name: str) -> None:
-    """Warns if PEFT doesn't load the trained adapter from a folder.
+    """Raises ModelError if PEFT loads something other than the trained adapter from a folder.
 
     Args:
         trained: The model with the adapter's layers.
@@ -138,12 +138,15 @@ def read_back_adapter(trained: "PreTrainedModel", base: "PreTrainedModel", folde
     """
     from peft import get_peft_model
 
+    differs = False
     with warn_if_unreadable(name), warnings.catch_warnings(action="ignore"):  # of tied layers and the base's path
         structure = copy.deepcopy(base, {id(weight): weight for weight in base.parameters()})
         peft_model = get_peft_model(structure, read_peft_config(folder))
         load_exact_weights(peft_model, folder)
-        if not _has_same_adapter(peft_model.get_base_model(), trained):
-            logger.warning("%s differs from the trained adapter when PEFT loads it. Use the merged model.", name)
+        differs = not _has_same_adapter(peft_model.get_base_model(), trained)
+    if differs:
+        problem = "was not written, because it differs from the trained adapter when PEFT loads it."
+        raise ModelError(name, problem, "Use the merged model.")
 
 
 def load_memory_mapped(config: ModelConfig, scratch: Path | None, *, scores: bool = False) -> "PreTrainedModel":

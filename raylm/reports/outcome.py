@@ -5,9 +5,10 @@ a sentence. For a significance test, there's `raylm evaluate`.
 """
 
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from statistics import fmean
+from itertools import pairwise
+from statistics import fmean, median
 
 from raylm.runs.metrics import JsonLine
 
@@ -20,6 +21,12 @@ _MAX_WASTED_RATIO = 0.9
 _MIN_AVERAGED_STEPS = 5
 _MIN_TREND_STEPS = 50
 """In a shorter run, a worse training metric may only mean that the last batches were harder."""
+_MIN_CLIMB_STEPS = 20
+_CLIMB_RATIO = 0.2
+_MIN_CLIMB = 0.1
+_CLIMB_DEVIATIONS = 6
+"""How far a climb must exceed the batch noise. It's high because the low point is the luckiest of many."""
+_MAX_COMPARED_SPANS = 100
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,6 +46,7 @@ def describe_outcome(
     lines: Sequence[JsonLine], step: int, *, is_complete: bool = True, first_eval_step: int = 0
 ) -> dict[str, str]:
     """Returns a line of text for each of the run's `loss`, `margin` and `reward`, and a `note` if they look wrong.
+    A note that the loss ended far above its low point comes first.
 
     Args:
         lines: The lines of metrics.jsonl.
@@ -61,11 +69,18 @@ def describe_outcome(
     outcome = {label: _describe_metric(lines, metric) for label, metric in _METRICS.items()}
     if is_complete:
         symptom = _describe_lack_of_progress(lines, goal)
-        cause = _describe_rebound(lines)
+        if rise := describe_loss_rise(_select(lines, "train/loss"), _select(lines, "eval/loss")):
+            outcome = {"note": rise, **outcome}
+        cause = rise
         if goal == "reward" and (symptom or _average(lines, "train/frac_reward_zero_std") > _MAX_WASTED_RATIO):
             cause = describe_wasted_rollouts(lines, min_ratio=_MAX_WASTED_RATIO)
         outcome["note"] = cause or symptom
     return {label: text for label, text in outcome.items() if text}
+
+
+def describe_loss_rise(training: Mapping[int, float], validation: Mapping[int, float]) -> str:
+    """Returns a sentence if a loss ended far above its low point, else "". The arguments map steps to losses."""
+    return _describe_climb(training) or _describe_rebound(validation)
 
 
 def count_averaged_steps(num_steps: int) -> int:
@@ -133,8 +148,26 @@ def _average(lines: Sequence[JsonLine], metric: str) -> float:
     return fmean(_select(lines, metric).values() or [0])
 
 
-def _describe_rebound(lines: Sequence[JsonLine]) -> str:
-    losses = _select(lines, "eval/loss")
+def _describe_climb(losses: Mapping[int, float]) -> str:
+    """Compares medians over spans of steps, which a few hard batches can't move."""
+    steps = [step for step in sorted(losses) if math.isfinite(losses[step])]
+    if len(steps) < _MIN_CLIMB_STEPS:
+        return ""
+    values = [losses[step] for step in steps]
+    count = count_averaged_steps(len(steps))
+    starts = range(0, len(steps) - count, math.ceil(len(steps) / _MAX_COMPARED_SPANS))
+    lowest, start = min((median(values[start : start + count]), start) for start in starts)
+    last = median(values[-count:])
+    noise = fmean(abs(after - before) for before, after in pairwise(values[start:])) / math.sqrt(count)
+    if last - lowest <= max(_MIN_CLIMB, _CLIMB_RATIO * abs(lowest), _CLIMB_DEVIATIONS * noise):
+        return ""
+    return (
+        f"The training loss was {lowest:.4g} around step {steps[start + count // 2]}, but ended at {last:.4g}, so "
+        "the model may be damaged: try a lower learning_rate, or precision=fp32."
+    )
+
+
+def _describe_rebound(losses: Mapping[int, float]) -> str:
     best_step = min(losses, key=losses.__getitem__, default=0)
     if not best_step:
         return ""

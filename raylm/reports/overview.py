@@ -1,16 +1,20 @@
 """Summarizes a run's state and key numbers for its page header and for run lists."""
 
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
+from raylm.errors import RunDirError
 from raylm.models.files.export_record import read_record
 from raylm.reports.curves import Series
-from raylm.reports.outcome import count_averaged_steps
+from raylm.reports.outcome import count_averaged_steps, describe_loss_rise
 from raylm.reports.run_evaluation import RunEvaluation, read_run_evaluation
+from raylm.runs.attempts import find_first_comparable_step, read_attempts
+from raylm.runs.control import REQUESTED, TIME_LIMIT
 from raylm.runs.events import Phase, describe_phase, read_events
 from raylm.runs.resolve import find_exported_step
 from raylm.runs.run_dir import MARKER, RunDir
@@ -46,6 +50,7 @@ class RunOverview:
         metrics: The key numbers by label. A label says which steps its number comes from.
         evaluation: The latest comparison with the base model.
         num_steps: None before the workers start.
+        loss_rise: A sentence if the run ended far above its lowest loss.
     """
 
     state: RunState
@@ -54,6 +59,7 @@ class RunOverview:
     exported_step: int | None
     step: int
     num_steps: int | None
+    loss_rise: str = ""
 
 
 def read_overview(run: RunDir, series: Mapping[str, Series]) -> RunOverview:
@@ -67,11 +73,14 @@ def read_overview(run: RunDir, series: Mapping[str, Series]) -> RunOverview:
     num_steps = next((event["num_steps"] for event in reversed(events) if "num_steps" in event), None)
     record = read_record(run.store / run.export.name)
     exported_step = record.step if record else None
-    metrics = _label_metrics(cut_at_export(series, run.store, state))
+    exported_series = cut_at_export(series, run.store, state)
+    metrics = _label_metrics(exported_series)
+    is_complete = state.name in ("done", "stopped") and state.reason not in (REQUESTED, TIME_LIMIT)
+    loss_rise = _describe_loss_rise(run, exported_series) if is_complete else ""
     if state.name == "running" and num_steps is not None and step < num_steps and "train/step_s" in series:
         step_s = float(np.median(series["train/step_s"].values[-20:]))
         metrics["time left"] = format_duration((num_steps - step) * step_s)
-    return RunOverview(state, metrics, read_run_evaluation(run), exported_step, step, num_steps)
+    return RunOverview(state, metrics, read_run_evaluation(run), exported_step, step, num_steps, loss_rise)
 
 
 def find_state(run_dir: Path, events: Sequence[Mapping[str, Any]]) -> RunState:
@@ -117,6 +126,21 @@ def select_latest(series: Mapping[str, Series]) -> dict[str, float]:
 def find_last_step(series: Mapping[str, Series]) -> int:
     """Returns the last step that has a metric, or 0."""
     return max((int(metric.steps[-1]) for metric in series.values()), default=0)
+
+
+def _describe_loss_rise(run: RunDir, series: Mapping[str, Series]) -> str:
+    """Returns what the closing summary says first."""
+
+    def select(name: str, first_step: int = 0) -> dict[int, float]:
+        pairs = zip(series[name].steps.tolist(), series[name].values.tolist(), strict=True) if name in series else ()
+        return {int(step): value for step, value in pairs if step >= first_step}
+
+    if "train/reward" in series:  # online, only distillation's training loss shows progress
+        return describe_loss_rise(select("train/loss"), {}) if "train/teacher_agrees" in series else ""
+    first_step = 0
+    with suppress(RunDirError):  # the curves are still useful
+        first_step = find_first_comparable_step(read_attempts(run.path))
+    return describe_loss_rise(select("train/loss"), select("eval/loss", first_step))
 
 
 def _label_metrics(series: Mapping[str, Series]) -> dict[str, float | str]:

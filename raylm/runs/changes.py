@@ -52,6 +52,7 @@ MAY_CHANGE = (
     "optimizer.learning_rate|learning_rates|weight_decay|max_grad_norm",
     "schedule",
     "training.precision",
+    "data.allow_eval_overlap",  # an attempt records which rows it left out
     "rollout.engine.dtype",
 )
 """Settings that may change when a run resumes (docs/fault-tolerance.md)."""

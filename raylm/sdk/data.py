@@ -57,7 +57,7 @@ def tokenize(
             and times are written (docs/data.md#numbers-and-dates).
         model: Hub ID, folder, URI or run, for its tokenizer and chat template.
         format: The rows' format. Default: detected from their keys.
-        max_seq_len: Maximum tokens per example. Default: 4,096, or less for a shorter context.
+        max_seq_len: Maximum tokens per example. Default: what the first rows need, at least 4,096 if the model allows.
         system: System prompt for conversations that have none.
         on_bad_row: By default, a row that's malformed, too long or has nothing to train on is an error that shows it.
             `quarantine` skips such rows with a warning, up to `max_bad_ratio` of each batch.

@@ -77,7 +77,7 @@ def train(
         max_steps: Number of optimizer steps, instead of epochs.
         learning_rate: Peak learning rate. Default: chosen for the method, objective and model.
         global_batch_size: Examples per step, across all workers. Default: grows with the data.
-        max_seq_len: Maximum tokens per example. Default: 4,096, or less for a shorter context.
+        max_seq_len: Maximum tokens per example. Default: what the rows need, up to the model's context.
         system: System prompt for conversations that have none. The export keeps it as its default.
         eval_ratio: Fraction of the data to hold out for validation, such as 0.1.
         num_workers: Number of workers, one per GPU. Default: as many as the model and the data call for.
@@ -155,7 +155,7 @@ def plan(
         model: Hub ID, folder, URI or run.
         data: A file, folder, `hf://ORG/NAME`, DataFrame, dataset or list of rows.
         method: What to train. Default: `lora`.
-        max_seq_len: Maximum tokens per example. Default: 4,096, or less for a shorter context.
+        max_seq_len: Maximum tokens per example. Default: what the rows need, up to the model's context.
         num_workers: Number of workers, one per GPU. Default: as many as the model and the data call for.
         tokens_per_second: Measured throughput across all ranks. Without it, the duration is a range.
         memory_gib: Memory per rank in GiB. Default: what the workers' devices have.

@@ -15,6 +15,7 @@ from pathlib import Path
 from raylm.config.data import DataConfig
 from raylm.config.train import TrainConfig
 from raylm.data.batching.sampler import BatchOrder
+from raylm.data.batching.split import HeldOutRows
 from raylm.data.detection.resolve import name_files
 from raylm.data.snapshots.objects import DataObject
 from raylm.data.templates.resolve import log_fallback_template
@@ -40,6 +41,7 @@ from raylm.storage.locks import work_folder
 from raylm.storage.urls import hide_secrets
 from raylm.trainer.job import Layout, Resources, WorkerJob
 from raylm.training.data.datasets import (
+    OVERLAP_KEY,
     ROWS_KEY,
     PreparedData,
     fingerprint_data,
@@ -249,7 +251,7 @@ def _clear_outdated_windows(job: WorkerJob, num_windows: int) -> None:
 def _describe_attempt(run: OpenRun, config: TrainConfig, data: PreparedData, *, number: int) -> Attempt:
     resolved = run.resolved
     point = run.resume_point
-    if data.held_out and not point.earlier:  # a later attempt keeps the ratio that `auto` stood for
+    if isinstance(data.held_out, HeldOutRows) and not point.earlier:  # later attempts keep what `auto` stood for
         config = config.replace({"data.eval_ratio": data.held_out.ratio})
     return Attempt(
         number=number,
@@ -264,7 +266,9 @@ def _describe_attempt(run: OpenRun, config: TrainConfig, data: PreparedData, *, 
         origin=point.origin,
         ancestors=_list_ancestors(resolved, point),
         time=time.time(),
-        fingerprint=fingerprint_inputs(config) | fingerprint_data(data.dataset, data.table),
+        fingerprint=fingerprint_inputs(config)
+        | fingerprint_data(data.dataset, data.table)
+        | {OVERLAP_KEY: data.overlap},
         unordered_rows=fingerprint_unordered_rows(data.dataset, data.table),
         datasets=tuple(_describe_datasets(data)),
         files=tuple(name_files(resolved.train_files)),

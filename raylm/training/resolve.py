@@ -9,13 +9,14 @@ import os
 import re
 import sys
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import groupby
 from pathlib import Path
 
 from raylm.config.base import Mark
-from raylm.config.data import AUTO_CHUNK_LEN
+from raylm.config.data import AUTO_CHUNK_LEN, AUTO_SEQ_LEN
 from raylm.config.deepspeed import check_deepspeed_json
 from raylm.config.engine import make_engine_paths_absolute
 from raylm.config.names import map_marked, read_marked
@@ -26,8 +27,10 @@ from raylm.data.detection.resolve import SourceFile
 from raylm.data.files.readers import RawRow
 from raylm.data.prompts import PromptOptions, PromptUse
 from raylm.data.templates.thinking_switch import SWITCHES
+from raylm.data.tokenization.lengths import fit_length
+from raylm.data.tokenization.report import DataReport
 from raylm.data.tokenization.source import TokenizerSource
-from raylm.errors import ConfigError, suggest_name
+from raylm.errors import ConfigError, DataError, suggest_name
 from raylm.inference.reading import INHERITED_SETTINGS, add_training_columns
 from raylm.models.files.export_record import find_record
 from raylm.models.files.folder import (
@@ -79,6 +82,8 @@ class ResolvedRun:
     """What training starts from, by setting: `model.path`, and `lora.adapter` if it's set."""
     has_auto_rate: bool = False
     """Whether the learning rate is a default, which may still depend on the batch size. A resumed run's isn't."""
+    has_auto_length: bool = False
+    """Whether `data.max_seq_len` is chosen for the data, in `resolve_with_tokenizer`. A resumed run's isn't."""
     agent_ignores_columns: bool = False
     """Whether `rollout.environment` ignores the rows' columns. Set by `resolve_with_tokenizer`, which imports it."""
 
@@ -86,6 +91,26 @@ class ResolvedRun:
     def aliases(self) -> list[Mapping[str, str]]:
         """See `Attempt.aliases`."""
         return [next(files).aliases for _, files in groupby(self.train_files, lambda file: file.source)]
+
+    @property
+    def has_grown_length(self) -> bool:
+        """Whether long rows have raised `data.max_seq_len=auto` above its usual value."""
+        return self.has_auto_length and not self.config.objective.is_online and self.config.max_seq_len > AUTO_SEQ_LEN
+
+    def check_long_rows(self, report: DataReport, where: str, *, is_partial: bool = False) -> None:
+        """Raises DataError, with the choices, if `data.max_seq_len=auto` leaves out more than rare outliers."""
+        config = self.config
+        if not self.has_auto_length or config.data.truncation != "split":
+            return
+        limit = config.max_seq_len
+        longer = "raise max_seq_len (`raylm data stats` shows their lengths)"
+        if limit >= find_context(config):
+            longer = "use a model with a longer context, or extend it with model.rope"
+        shorter = "To shorten them, set data.truncation=keep_end or keep_start."
+        if config.objective.is_online:
+            shorter = "To leave prompts more room, lower rollout.max_tokens."
+        remedy = f"To keep them whole, {longer}. {shorter} To skip them, set max_seq_len={limit}."
+        report.check_long_rows(where, limit, remedy, is_partial=is_partial)
 
     def fit_rate_to_batch(self, config: TrainConfig) -> TrainConfig:
         """Returns this run's `config`, whose batch size has been chosen, with its final learning rate."""
@@ -137,6 +162,7 @@ def resolve(
     train.check_first_rows(config.objective)
     validation.check_first_rows(config.objective)
     has_auto_rate = config.optimizer.learning_rate == "auto"
+    has_auto_length = config.data.max_seq_len == "auto"
     config = resolve_learning_rate(pins.pin_models(config))
     config = config.replace({"schedule.name": config.schedule_name})
     if not config.objective.is_online:  # online lengths need the tokenizer, so `resolve_with_tokenizer` chooses them
@@ -148,12 +174,21 @@ def resolve(
         warn_if_parent_changed(parent.name)
     code = digest_code(config)
     return ResolvedRun(
-        config, tokenizer, train.files, validation.files, code, pins.commits, requested, parents, has_auto_rate
+        config,
+        tokenizer,
+        train.files,
+        validation.files,
+        code,
+        pins.commits,
+        requested,
+        parents,
+        has_auto_rate,
+        has_auto_length,
     )
 
 
 def resolve_with_tokenizer(resolved: ResolvedRun) -> ResolvedRun:
-    """Chooses the thinking switch and rollout lengths that suit the data, and checks that the model, its tokenizer and
+    """Chooses the thinking switch and lengths that suit the data, and checks that the model, its tokenizer and
     the settings fit together. Raises RaylmError if they don't."""
     config = resolved.config
     from raylm.data.templates.resolve import warn_about_unknown_variables
@@ -189,10 +224,12 @@ def resolve_with_tokenizer(resolved: ResolvedRun) -> ResolvedRun:
     train.check_template()
     warn_about_unknown_variables(config.data.template, tokenizer, model.path, config.data.chat_template_kwargs)
     config = resolve_thinking(config, train)
+    validation = train.copy_with(files=resolved.eval_files, sources=config.data.eval, setting="data.eval")
+    if resolved.has_auto_length and not config.objective.is_online:
+        config = _fit_long_rows(config, train, validation)
     if config.rollout:
         from raylm.rollouts.lengths import choose_rollout_lengths
 
-        validation = train.copy_with(files=resolved.eval_files, sources=config.data.eval, setting="data.eval")
         datasets = [train, validation] if config.objective.is_online else [validation]
         config = choose_rollout_lengths(config, datasets, context=find_context(config))
     check_tokenizers(config, model_config, train)
@@ -231,18 +268,24 @@ def resolve_data(
     check_image_options(config.model)
     dataset = dataset.copy_with(model=tokenizer)
     config = resolve_thinking(config, dataset, searched_rows)
+    validation = dataset.copy_with(files=())
+    if config.data.max_seq_len == "auto":
+        with suppress(DataError):  # the training rows can still be shown
+            validation = dataset.copy_with(files=pins.open_dataset(config.data.eval, "data.eval", config).files)
     if not (config.rollout and config.objective.is_online):
-        config = resolve_lengths(config)
+        if config.data.max_seq_len == "auto":
+            config = _fit_long_rows(resolve_lengths(config), dataset, validation)
         return config, dataset.copy_with(config=config.data)
     use = PromptUse(has_rewards=bool(config.rollout.reward_names))  # assumes that rewards may use any column
-    config = choose_rollout_lengths(config, [dataset], context=find_context(config))
+    config = choose_rollout_lengths(config, [dataset, validation], context=find_context(config))
     assert config.rollout is not None
     prompts = PromptOptions(config.max_seq_len - config.rollout.completion_tokens, use)
     return config, dataset.copy_with(config=config.data, prompts=prompts)
 
 
 def resolve_lengths(config: TrainConfig) -> TrainConfig:
-    """Returns the configuration with `data.max_seq_len=auto` fitted to the contexts of the model and its teacher."""
+    """Returns the configuration with the usual value of `data.max_seq_len=auto`, within the contexts of the model and
+    its teacher. `_fit_long_rows` may raise it."""
     if config.data.max_seq_len != "auto":
         return config
     max_seq_len = min(config.max_seq_len, find_context(config))
@@ -317,6 +360,19 @@ def check_settings(config: TrainConfig) -> None:
         from raylm.trainer.callbacks.tasks import TaskScores
 
         TaskScores().check(config)
+
+
+def _fit_long_rows(config: TrainConfig, train: FileDataset, validation: FileDataset) -> TrainConfig:
+    """Raises `data.max_seq_len` as far as the rows need. No validation row counts as an outlier, because
+    `raylm evaluate` scores every row that fits the context."""
+    context = find_context(config)
+    limit = config.max_seq_len
+    for dataset, skips_outliers in ((train, True), (validation, False)):
+        dataset = dataset.copy_with(config=config.data)
+        limit = max(
+            limit, fit_length(dataset, at_least=config.max_seq_len, context=context, skips_outliers=skips_outliers)
+        )
+    return config.replace({"data.max_seq_len": limit})
 
 
 def _locate_tokenizer(config: TrainConfig, *, needs_weights: bool) -> tuple[TrainConfig, TokenizerSource]:

@@ -1,10 +1,18 @@
 """A run's closing summary says what changed."""
 
+import json
+from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pytest
 
+from raylm.reports.curves import read_series
 from raylm.reports.outcome import describe_outcome
+from raylm.reports.overview import read_overview
+from raylm.reports.pages.render import render
+from raylm.runs.events import AttemptEnd, Phase, append_event
+from raylm.runs.run_dir import RunDir
 
 
 def log(name: str, *values: float) -> list[dict[str, Any]]:
@@ -50,6 +58,30 @@ def test_the_loss_says_where_it_was_measured(lines: list[dict[str, Any]], expect
 def test_a_bad_run_gets_a_note_unless_it_was_interrupted(lines: list[dict[str, Any]], start: str) -> None:
     assert describe_outcome(lines, 2)["note"].startswith(start)
     assert "note" not in describe_outcome(lines, 2, is_complete=False)
+
+
+def test_a_loss_that_ends_far_above_its_low_point_comes_first(tmp_path: Path) -> None:
+    """The validation loss still improves from start to end, so it looks like a success."""
+    losses = np.interp(range(238), [0, 60, 238], [3.5, 2.65, 3.7]) + np.random.default_rng(0).normal(0, 0.3, 238)
+    lines = log("train/loss", *losses.tolist()) + log("eval/loss", 3.56, 2.78)
+    label, note = next(iter(describe_outcome(lines, 238).items()))
+    assert label == "note"
+    assert note.startswith("The training loss was 2.")
+    assert "ended at 3." in note
+
+    (tmp_path / "metrics.jsonl").write_text("".join(json.dumps(line) + "\n" for line in lines))
+    append_event(tmp_path, AttemptEnd(Phase.DONE, steps=238, num_attempts=1))
+    overview = read_overview(RunDir(tmp_path), read_series(tmp_path))
+    page = render("reports/report.html.jinja", name="run", overview=overview, summary=None, panels="[]", details="")
+    assert page.index(note) < page.index("validation loss")
+
+
+@pytest.mark.parametrize("num_steps", [20, 60, 400])
+@pytest.mark.parametrize("spread", [0.1, 0.5, 1.0])
+def test_batch_noise_is_no_climb(num_steps: int, spread: float) -> None:
+    for seed in range(50):
+        losses = np.random.default_rng(seed).lognormal(0.5, spread, num_steps).tolist()
+        assert next(iter(describe_outcome(log("train/loss", *losses), num_steps))) == "loss"
 
 
 def test_steps_after_the_exported_checkpoint_do_not_count() -> None:

@@ -3,6 +3,7 @@
 from typing import Any
 
 PLAIN_FULL: dict[str, Any] = {
+    "data.allow_eval_overlap": True,
     "training.method": "full",
     "training.eval_on_start": False,
     "training.evals_per_epoch": None,

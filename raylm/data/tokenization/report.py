@@ -21,7 +21,7 @@ from raylm.config.data import OnBadRow, SourceConfig
 from raylm.config.objective import ObjectiveConfig
 from raylm.data.detection.resolve import SourceFile
 from raylm.data.files.readers import format_position, name_row
-from raylm.data.problems import ERROR_REASONS, DropReason
+from raylm.data.problems import ERROR_REASONS, OMITTED_TURNS, DropReason
 from raylm.data.tokenization.row_tokenizer import METADATA_SCHEMA, TOKENS_SCHEMA
 from raylm.data.tokenization.table import SourceWeights, TokenTable
 from raylm.errors import DataError, join_names
@@ -33,6 +33,8 @@ logger = logging.getLogger(__name__)
 FIX_ROW = "Fix the row, or set on_bad_row=quarantine."
 SAMPLING_TOLERANCE = 3
 """Standard deviations of slack for `data.max_bad_ratio`, so that chance doesn't stop a run that's just within it."""
+MAX_OUTLIER_RATIO = 0.01
+"""The share of a dataset's rows that `max_seq_len=auto` may skip. A single row always may be."""
 _SKIP_BUG = "To skip such rows until it's fixed, set on_bad_row=quarantine."
 _FIX_LENGTH = "To use longer rows, raise max_seq_len or change data.truncation."
 _MAX_DROPPED_RATIO = 0.05
@@ -134,7 +136,7 @@ class DataReport:
         rejected: The rows that are not used. A sum of reports has only each dataset's first row of each reason.
         rejected_by_reason: Reason -> number of rows, in order of first appearance.
         sequences: More than `used` if rows are split.
-        for_evaluation: Used rows that `data.eval_ratio` holds out.
+        for_evaluation: Used rows that `data.eval_ratio` holds out, or that `data.eval` also has.
         omitted: Parts of used rows that are not trained, such as an unknown key of messages -> number of rows.
             Full sentences are notes about parts that are trained (see `split_sentences`).
         kinds: Used sequences by kind (ROW_KINDS).
@@ -231,6 +233,15 @@ class DataReport:
                 f"{num_bad} of {num_rows} rows are rejected ({reasons}), more than max_bad_ratio={max_bad_ratio}.",
                 remedy or advice,
             )
+
+    def check_long_rows(self, where: str, max_seq_len: int, remedy: str, *, is_partial: bool) -> None:
+        """Raises DataError if more than rare outliers are skipped, or lose turns, because of their length."""
+        counts = [(source.path, source.rejected.get(DropReason.TOO_LONG, 0), source.rows) for source in self.sources]
+        for path, num_long, num_rows in [*counts, ("", self.omitted.get(OMITTED_TURNS, 0), self.rows)]:
+            limit = max(1, MAX_OUTLIER_RATIO * num_rows)
+            if num_long > limit + (SAMPLING_TOLERANCE * math.sqrt(limit) if is_partial else 0):
+                problem = f"{num_long:,} of {num_rows:,} rows don't fit in {max_seq_len:,} tokens."
+                raise DataError(f"{where}: {path}" if path else where, problem, remedy)
 
     def warn_about_omitted(self, where: str) -> None:
         """Logs a warning for the parts of used rows that are not trained, and one for each note about other parts."""

@@ -5,7 +5,6 @@ folder and in a bucket, and isn't downloaded for it.
 """
 
 import io
-import logging
 import math
 import re
 import statistics
@@ -23,9 +22,6 @@ from raylm.storage.filesystem import get_scheme
 from raylm.storage.hub_client import as_connection_error, ask_for_commit, read_range
 from raylm.storage.remote_path import AnyPath
 from raylm.storage.safetensors_header import HeaderEntry, parse_header
-from raylm.utils.display import warn_once
-
-logger = logging.getLogger(__name__)
 
 _LAYER_WEIGHT = re.compile(r"\.\d+\..*\.weight$")
 _NUM_MEASURED = 32
@@ -107,7 +103,10 @@ def measure_weight_rms(model: str, revision: str | None = None) -> float | None:
         model: A folder, a URI or a Hub ID.
 
     Returns:
-        None if they're quantized, or can't be read.
+        None if they're quantized, or the folder has none.
+
+    Raises:
+        ModelError: They can't be reached. A guess would make the default learning rate depend on the network.
     """
     try:
         rows = _locate_rows(_find_weight_files(model, revision))
@@ -117,8 +116,8 @@ def measure_weight_rms(model: str, revision: str | None = None) -> float | None:
     except FileNotFoundError:  # `raylm plan` needs no weights
         return None
     except ConnectionError as error:
-        warn_once(logger, f"{model}: the default learning rate assumes typical weights, as they can't be read: {error}")
-        return None
+        problem = f"the default learning rate depends on its weights, which can't be read: {str(error).rstrip('.')}."
+        raise ModelError(model, problem, "Set learning_rate, or download the model to this machine first.") from None
     decoded = filter(None, (row.decode(len(row.data)) for row in sample))
     scales = [math.hypot(*values) / math.sqrt(len(values)) for values in decoded]
     return statistics.median(scales) if scales else None

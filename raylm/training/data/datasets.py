@@ -13,7 +13,6 @@ from functools import cached_property, partial
 from pathlib import Path
 
 import numpy as np
-import pyarrow.compute as pc
 
 from raylm.config.objective import PAIRS, PROMPTS, ROW_KINDS, SUPERVISED
 from raylm.config.train import TrainConfig
@@ -41,6 +40,7 @@ from raylm.runs.run_dir import (
 from raylm.storage.cache import Cache, resolve_cache_root
 from raylm.storage.files import write_atomically
 from raylm.storage.filesystem import format_path
+from raylm.training.data.overlap import ValidationRows, select_validation_rows
 from raylm.training.data.steps import Steps, build_order, choose_steps, estimate_order, plan_order
 from raylm.training.data.workload import Workload
 from raylm.training.resolve import ResolvedRun
@@ -52,6 +52,7 @@ from raylm.version import __version__
 logger = logging.getLogger(__name__)
 
 ROWS_KEY = "data.train (rows)"
+OVERLAP_KEY = "data.train (rows that are also in data.eval)"
 
 _MAX_STORED_ROWS = 1000
 
@@ -67,8 +68,8 @@ class PreparedData:
     """The first window, without the evaluation rows."""
     report: DataReport
     """Row and token counts for the windows that were read."""
-    held_out: HeldOutRows | None = None
-    """With `data.eval_ratio`, the rows that no window may train on."""
+    held_out: HeldOutRows | ValidationRows | None = None
+    """The rows that no window may train on, because of `data.eval_ratio` or `data.eval`."""
     counts: tuple[list[int], ...] = ()
     """If several windows were read, the number of training examples that each one has from each dataset."""
     digests: tuple[str, ...] = ()
@@ -77,6 +78,10 @@ class PreparedData:
     """The validation rows. Each source dataset is a separate validation set."""
     prompts: TokenTable | None = None
     """The prompts of the evaluation rows, if the run generates rollouts for them."""
+    overlap: str = ""
+    """A digest of the first window's rows that are left out because `data.eval` has them. Empty if there are none."""
+    has_grown_length: bool = False
+    """See `ResolvedRun.has_grown_length`."""
 
     @property
     def is_fully_read(self) -> bool:
@@ -105,7 +110,9 @@ class PreparedData:
     @property
     def workload(self) -> Workload:
         """The data and batch order that the memory planner uses."""
-        return Workload(self.table, self.order, is_complete=len(self.dataset.windows) == 1)
+        return Workload(
+            self.table, self.order, is_complete=len(self.dataset.windows) == 1, has_grown_length=self.has_grown_length
+        )
 
     @property
     def tokens_per_step(self) -> float:
@@ -174,22 +181,32 @@ def prepare_data(
     report.check_malformed(data_config.on_bad_row)
     report.check_kind("data.train", config.objective)
     _check_prompts(config, window)
+    resolved.check_long_rows(report, "data.train", is_partial=len(dataset.windows) > 1)
     if len(dataset.windows) > 1 and data_config.shuffle:  # then the first window is a fair sample of the rest
         report.check_bad_ratio("data.train", data_config.max_bad_ratio, is_partial=True)
         small_report = reader.count_small_datasets()  # a window has too few of their rows
         small_report.check_malformed(data_config.on_bad_row)
         small_report.check_bad_ratio("data.train", data_config.max_bad_ratio, is_partial=False)
-    held_out = None
+    held_out: HeldOutRows | ValidationRows | None = None
+    overlap = ""
     if data_config.eval_ratio:
         later_windows = (table for table, _ in reader.read_all(first=1))
         sample = reader.read_sample() if len(dataset.windows) > 1 else window
         held_out, eval_table = select_held_out(window, data_config.eval_ratio, later_windows, sample=sample)
+    elif resolved.eval_files:
+        eval_table, eval_report = _read_evaluation(resolved, folder)
+        held_out = select_validation_rows(config, eval_table, window)
+        if held_out and (copies := held_out.find(window)).any():
+            overlap = compute_key(np.unique(window.prompts[copies]).tolist())
     table, report = select_training_rows(config, window, report, held_out)
     steps = choose_steps(config, table, scale=dataset.estimate_scale(table))
-    data = PreparedData(steps, dataset, table, report, held_out)
+    data = PreparedData(
+        steps, dataset, table, report, held_out, overlap=overlap, has_grown_length=resolved.has_grown_length
+    )
     if data.needs_counts:
         counted = _load_counts(data, run, folder) if run and config.training.resume else None
         data = counted or _count_windows(config, data, reader, folder)
+        resolved.check_long_rows(data.report, "data.train")
     data.report.check(
         "data.train",
         on_bad_row=data_config.on_bad_row,
@@ -208,8 +225,13 @@ def prepare_data(
         if len(dataset.windows) == 1 and not len(data.table.lengths):
             raise DataError("data.train_ratio", "leaves no rows to train on.", "Raise it, or add data.")
         logger.info("data.train_ratio: training on %.3g%% of the training rows", 100 * data_config.train_ratio)
-    if held_out is None:
-        return _read_evaluation(resolved, folder, data)
+    if resolved.eval_files:
+        logger.info("%s", format_labeled([("validation", eval_report.describe())]))
+        if num_copies := data.report.for_evaluation:
+            logger.info("%sleaving out %s that data.eval also has", part, format_count(num_copies, "training row"))
+        return _add_evaluation(config, _add_eval_prompts(resolved, folder, data), eval_table)
+    if not isinstance(held_out, HeldOutRows):
+        return data
     if not len(eval_table.rows):
         _report_missing_validation_set(config)
         return data
@@ -239,7 +261,7 @@ def open_reader(
 
 
 def select_training_rows(
-    config: TrainConfig, table: TokenTable, report: DataReport, held_out: HeldOutRows | None
+    config: TrainConfig, table: TokenTable, report: DataReport, held_out: HeldOutRows | ValidationRows | None
 ) -> tuple[TokenTable, DataReport]:
     """Returns a window's training sequences, and its report updated with the number of held-out rows."""
     if held_out is not None and (is_held_out := held_out.find(table)).any():
@@ -342,7 +364,8 @@ def _load_counts(data: PreparedData, run: RunDir, folder: Path) -> PreparedData 
 
 def _compute_counts_key(data: PreparedData) -> str:
     settings = data.dataset.base.config.model_dump(mode="json", exclude={"train", "eval", "cache", "template"})
-    return compute_key(__version__, TOKENS_VERSION, fingerprint_data(data.dataset, data.table), settings)
+    left_out = data.held_out.hashes.tolist() if isinstance(data.held_out, ValidationRows) else []
+    return compute_key(__version__, TOKENS_VERSION, fingerprint_data(data.dataset, data.table), settings, left_out)
 
 
 def make_prompt_options(resolved: ResolvedRun) -> PromptOptions:
@@ -371,18 +394,21 @@ def _tokenize_evaluation(resolved: ResolvedRun, folder: Path, *, as_prompts: boo
     return table, report
 
 
-def _read_evaluation(resolved: ResolvedRun, folder: Path, data: PreparedData) -> PreparedData:
-    """Adds the rows of `data.eval`. Warns if any of them are also in the first training window."""
+def _read_evaluation(resolved: ResolvedRun, folder: Path) -> tuple[TokenTable, DataReport]:
+    """Returns the checked rows of `data.eval`."""
     config = resolved.config
-    if not resolved.eval_files:
-        return data
     table, report = _tokenize_evaluation(resolved, folder, as_prompts=config.objective.is_online)
     report.write_rejected(folder / REJECTED_EVAL_FILE)
+    resolved.check_long_rows(report, "data.eval")
     report.check("data.eval", on_bad_row=config.data.on_bad_row, max_bad_ratio=config.data.max_bad_ratio)
     report.check_kind("data.eval", config.objective)
-    logger.info("%s", format_labeled([("validation", report.describe())]))
     write_atomically(folder / EVAL_SUMMARY_FILE, json.dumps(report.summarize(), indent=1))
-    _warn_about_overlap(config, table, data.table)
+    return table, report
+
+
+def _add_eval_prompts(resolved: ResolvedRun, folder: Path, data: PreparedData) -> PreparedData:
+    """Adds the prompts of `data.eval` if an offline run generates rollouts for them."""
+    config = resolved.config
     if config.rollout and not config.objective.is_online:
         prompts, report = _tokenize_evaluation(resolved, folder, as_prompts=True)
         if not len(prompts.lengths):
@@ -390,23 +416,7 @@ def _read_evaluation(resolved: ResolvedRun, folder: Path, data: PreparedData) ->
                 "data.eval", f"no row has a usable prompt: {report.describe()}", "Remove the rollout section."
             )
         data = replace(data, prompts=prompts)
-    return _add_evaluation(config, data, table)
-
-
-def _warn_about_overlap(config: TrainConfig, evaluation: TokenTable, training: TokenTable) -> None:
-    if config.objective.spec.row_kind == SUPERVISED:
-        eval_blocks = pc.list_flatten(evaluation.stored["blocks"])
-        train_blocks = pc.list_flatten(training.stored["blocks"])
-        copies = {
-            "sequences": np.isin(evaluation.digests, training.digests),
-            "blocks of text": np.isin(eval_blocks, train_blocks),  # a page's tokens depend on its container
-        }
-    else:  # a labeled completion is stored with another row's completion, so only the prompts can be compared
-        copies = {"prompts": np.isin(evaluation.prompts, training.prompts)}
-    unit = max(copies, key=lambda unit: copies[unit].sum())
-    if copies[unit].any():
-        overlap = f"{copies[unit].sum()} of {len(copies[unit])} {unit}"
-        logger.warning("%s of data.eval are also in data.train, so eval/loss is too low", overlap)
+    return data
 
 
 def _add_evaluation(config: TrainConfig, data: PreparedData, table: TokenTable) -> PreparedData:

@@ -35,6 +35,7 @@ from raylm.storage.files import write_atomically
 from raylm.trainer.data import WorkerData
 from raylm.trainer.job import WorkerJob
 from raylm.training.data.datasets import PreparedData, open_reader, select_training_rows
+from raylm.training.data.overlap import ValidationRows
 from raylm.utils.formatting import format_count, format_labeled
 
 if TYPE_CHECKING:
@@ -74,7 +75,7 @@ class FeederJob:
     config: TrainConfig
     run_dir: RunDir
     dataset: WindowedDataset
-    held_out: HeldOutRows | None
+    held_out: HeldOutRows | ValidationRows | None
     first_report: DataReport | None
     send: Send
     digests: tuple[str, ...] = ()

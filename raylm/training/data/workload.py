@@ -31,11 +31,13 @@ class Workload:
     Attributes:
         table: The first window, or a sample. In online training, its rows are prompts.
         is_complete: Whether `table` is all of the data.
+        has_grown_length: Whether long rows have raised `data.max_seq_len=auto`.
     """
 
     table: TokenTable
     order: BatchOrder
     is_complete: bool
+    has_grown_length: bool = False
 
     def find_longest(self, config: TrainConfig) -> int:
         """Returns the length of the longest sequence or pair. Assumes that unread rows and rollouts reach the limit."""

@@ -25,6 +25,7 @@ from raylm.trainer.micro_batches import (
 from raylm.training.checks.cluster import check_device
 from raylm.training.data.datasets import check_validation_sets, make_prompt_options
 from raylm.training.data.idle_workers import warn_about_idle_workers
+from raylm.training.data.overlap import select_validation_rows
 from raylm.training.data.steps import choose_steps, describe_choice, plan_order, warn_about_run_length
 from raylm.training.data.workload import MicroBatchShape, Workload, choose_micro_batch_tokens
 from raylm.training.planning.advice import advise_settings, list_overrides
@@ -62,11 +63,15 @@ def plan_training(
     check_device(config, on_gpu=on_gpu)
     data = estimate_dataset(resolved.open_train(prompts))
     data.report.check_kind("data.train", config.objective)
+    resolved.check_long_rows(data.report, "data.train", is_partial=not data.exact)
     requested = config
     if config.data.eval:
         evaluated = estimate_dataset(resolved.open_eval(prompts), is_validation=True)
+        resolved.check_long_rows(evaluated.report, "data.eval", is_partial=not evaluated.exact)
         if evaluated.exact:
             check_validation_sets(config, evaluated.table)
+        if data.exact and (left_out := select_validation_rows(config, evaluated.table, data.table)):
+            data = replace(data, table=data.table.take(~left_out.find(data.table)))
     chosen_steps = choose_steps(config, data.table, scale=data.scale)
     order = plan_order(chosen_steps, data.table, scale=data.scale)
     workload = Workload(data.table, order, is_complete=data.exact)

@@ -1,7 +1,7 @@
 """Plans a run's layout before the download, and refuses the run if it can't fit.
 
 The planner hasn't been validated on GPUs, so it refuses a run only if the weights, gradients and optimizer state alone
-don't fit. Their sizes are certain.
+don't fit, since their sizes are certain, or if raylm itself raised `max_seq_len` for long rows.
 """
 
 import logging
@@ -62,7 +62,8 @@ def check_memory(
         resumes: Whether the run continues from a checkpoint, which limits the settings that can change.
 
     Raises:
-        DoesNotFitError: The weights, gradients and optimizer state alone are too large.
+        DoesNotFitError: The weights, gradients and optimizer state alone are too large, or the length that `auto`
+            chose for long rows is.
     """
     if not machines.has_known_size:
         settings = (config.cluster.num_workers, config.training.strategy, config.training.micro_batch_tokens)
@@ -90,6 +91,8 @@ def check_memory(
         warn_once(logger, estimate.caveat)
     if estimate.is_impossible:
         refuse_or_warn(_make_refusal(config, workload, estimate, resumes=resumes), config)
+    elif workload.has_grown_length and not estimate.has_room():
+        refuse_or_warn(_make_length_refusal(config, workload, estimate), config)
     elif not estimate.has_room():
         logger.warning(
             "The run may run out of memory: %s. `raylm plan` shows what would help.", describe_memory(estimate)
@@ -216,6 +219,17 @@ def _make_refusal(
     error = DoesNotFitError(config.model.path, problem, f"It fits with {' '.join(overrides)}.")
     error.overrides = overrides
     return error
+
+
+def _make_length_refusal(config: TrainConfig, workload: Workload, estimate: LayoutEstimate) -> DoesNotFitError:
+    problem = (
+        f"the rows need {config.max_seq_len:,} tokens, which leaves too little memory: {describe_memory(estimate)}."
+    )
+    remedy = "Use more or larger GPUs, or set a lower max_seq_len to skip long rows (data.truncation shortens them)."
+    with suppress(Exception):  # as in `check_memory`
+        if overrides := list_overrides(advise_settings(config, workload, estimate.machines)):
+            remedy = f"It fits with {' '.join(overrides)}. {remedy}"
+    return DoesNotFitError("data.max_seq_len", problem, remedy)
 
 
 def _needs_new_run(settings: Settings) -> bool:

@@ -53,8 +53,11 @@ def _check_cached(config_json: str) -> CheckedRows:
     objective = resolved.config.objective
     train = resolved.open_train()
     report = check_dataset(train.copy_with(setting=train.files[0].path), objective)
+    resolved.check_long_rows(report, "data.train")
     num_validation_rows = report.for_evaluation
     if resolved.eval_files:
         validation = resolved.open_eval().copy_with(setting=resolved.eval_files[0].path)
-        num_validation_rows = check_dataset(validation, objective).used
+        validation_report = check_dataset(validation, objective)
+        resolved.check_long_rows(validation_report, "data.eval")
+        num_validation_rows = validation_report.used
     return CheckedRows(report, list(preview_rows(train, count=_NUM_PREVIEW_ROWS)), num_validation_rows)

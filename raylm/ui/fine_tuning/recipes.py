@@ -34,8 +34,6 @@ MODEL_RECIPES: dict[str, RecipeName] = {
 """Model in examples/recipes -> the recipe that fits it on one GPU."""
 DEFAULT_RECIPE: RecipeName = "lora"
 SMALL_MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
-MAX_SEQ_LEN = 2048
-"""The length with which `MODEL_RECIPES` fit their GPUs."""
 
 
 def list_models(config: UiConfig) -> tuple[str, ...]:

@@ -14,7 +14,7 @@ from raylm.errors import ConfigError, RaylmError, suggest_name
 from raylm.optim.checks import check_optimizer_use
 from raylm.optim.registry import OPTIMIZERS
 from raylm.ui.fine_tuning.checks import CheckedRows, check_rows
-from raylm.ui.fine_tuning.recipes import MAX_SEQ_LEN, MODEL_RECIPES, build_recipe_settings, list_models
+from raylm.ui.fine_tuning.recipes import build_recipe_settings, list_models
 from raylm.ui.fine_tuning.request import DpoOptions, JobRequest
 from raylm.ui.fine_tuning.uploads import UploadStore
 from raylm.utils.cores import count_cores
@@ -114,7 +114,7 @@ def _translate(request: JobRequest, paths: list[Path]) -> Settings:
         "data.eval": sources[1] if request.validation_file else None,
         "data.eval_ratio": request.eval_ratio or None,
         "data.system": request.system or None,
-        "data.max_seq_len": request.max_seq_len or (MAX_SEQ_LEN if request.model in MODEL_RECIPES else None),
+        "data.max_seq_len": request.max_seq_len,
         "data.allow_image_paths": False,
         "run.seed": request.seed,
         **build_recipe_settings(request.model, request.recipe),

@@ -1,5 +1,4 @@
 import json
-import logging
 import tracemalloc
 from pathlib import Path
 
@@ -7,6 +6,7 @@ import pytest
 import torch
 from safetensors.torch import save
 
+from raylm.errors import ModelError
 from raylm.models.files.weight_sample import measure_weight_rms
 from tests.support.fake_hub import FakeHub
 
@@ -48,12 +48,12 @@ def test_a_hub_model_gets_the_same_result_without_a_download(hub: FakeHub, tmp_p
     assert hub.sent_bytes < WIDTH * WIDTH
 
 
-def test_a_failed_request_gets_a_warning(hub: FakeHub, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_failed_request_asks_for_a_learning_rate(hub: FakeHub) -> None:
     hub.commit(make_files(0.1))
     assert measure_weight_rms("org/rows")
     hub.failures["resolve"] = 403
-    assert measure_weight_rms("org/rows") is None
-    assert [record.levelno for record in caplog.records if record.name.endswith("weight_sample")] == [logging.WARNING]
+    with pytest.raises(ModelError, match="Set learning_rate"):
+        measure_weight_rms("org/rows")
 
 
 def test_a_mirror_without_ranges_doesnt_fill_the_memory(hub: FakeHub) -> None:
@@ -61,7 +61,8 @@ def test_a_mirror_without_ranges_doesnt_fill_the_memory(hub: FakeHub) -> None:
     hub.ignores_ranges = True
     tracemalloc.start()
     try:
-        assert measure_weight_rms("org/rows") is None
+        with pytest.raises(ModelError, match="Set learning_rate"):
+            measure_weight_rms("org/rows")
         _, peak_bytes = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()

@@ -47,29 +47,13 @@ def _evaluated(data: PreparedData, number: int = 0) -> list[tuple[int, ...]]:
     return [tuple(ids.tolist()) for ids in gather_sequences(data.evaluation, rows).input_ids]
 
 
-def test_evaluation_data_are_kept_by_set(
-    tiny_model_dir: Path, write_dataset: Any, tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_evaluation_data_are_kept_by_set(tiny_model_dir: Path, write_dataset: Any, tmp_path: Path) -> None:
     sets = [str(write_dataset(PAIRS[:9], "a.json")), str(write_dataset(PAIRS[9:12], "b.json"))]
     config = make_config(tiny_model_dir, tmp_path, f"data.eval={json.dumps(sets)}", f"data.train={sets[0]}")
     data = prepare(config, tmp_path)
     trained = {tuple(ids.tolist()) for ids in gather_sequences(data.table, np.arange(9)).input_ids}
     assert set(_evaluated(data)) == trained
     assert len(_evaluated(data, 1)) == 3
-    assert "9 of 12 sequences of data.eval are also in data.train" in caplog.text
-
-
-def test_copies_of_labeled_completions_in_the_evaluation_data_are_found(
-    tiny_model_dir: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
-    """They are stored with the answer of the next row, which differs."""
-    rows = [json.dumps({"prompt": f"q{n}", "completion": f"a{n}", "label": n % 2 == 0}) for n in range(6)]
-    for name, chosen in (("train", rows), ("eval", rows[1::2])):
-        (tmp_path / f"{name}.jsonl").write_text("\n".join(chosen))
-    paths = [f"data.{name}={tmp_path / name}.jsonl" for name in ("train", "eval")]
-    config = make_config(tiny_model_dir, tmp_path, "objective.name=kto", *paths)
-    prepare(config, tmp_path)
-    assert "3 of 3 prompts of data.eval are also in data.train" in caplog.text
 
 
 def test_evaluation_data_from_the_training_files_are_not_trained_on(

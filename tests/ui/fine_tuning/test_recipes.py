@@ -5,7 +5,7 @@ from pathlib import Path
 from raylm.config.base import flatten_settings
 from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
-from raylm.ui.fine_tuning.recipes import MAX_SEQ_LEN, MODEL_RECIPES, build_recipe_settings
+from raylm.ui.fine_tuning.recipes import MODEL_RECIPES, build_recipe_settings
 
 
 def test_the_table_has_the_models_and_settings_of_the_examples() -> None:
@@ -16,6 +16,10 @@ def test_the_table_has_the_models_and_settings_of_the_examples() -> None:
     assert {example.model.path for example in examples} == MODEL_RECIPES.keys()
     for example in examples:
         of_the_job = {"model.path": example.model.path, "data.train": example.data.train[0].path, "run": example.run}
-        settings = {**of_the_job, "data.max_seq_len": MAX_SEQ_LEN, **build_recipe_settings(example.model.path, None)}
+        settings = {
+            **of_the_job,
+            "data.max_seq_len": example.data.max_seq_len,
+            **build_recipe_settings(example.model.path, None),
+        }
         config = load_config(TrainConfig, settings)
         assert flatten_settings(config, changed=True) == flatten_settings(example, changed=True)
