@@ -307,6 +307,7 @@ def test_train_runs_as_a_job(
         "tiny.yaml",
         *settings,
         "data.eval=eval.json",
+        "data.allow_eval_overlap=true",
         "training.eval_on_start=false",
         "training.evals_per_epoch=null",
         "--json",

@@ -137,8 +137,8 @@ def test_the_written_files_are_measured(gentle: Path, tmp_path: Path, monkeypatc
 
 
 @pytest.mark.parametrize("damage", ["weights", "scale"])
-def test_an_adapter_whose_files_differ_from_the_trained_one_gets_a_warning(
-    gentle: Path, caplog: pytest.LogCaptureFixture, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, damage: str
+def test_an_adapter_whose_files_differ_from_the_trained_one_is_not_kept(
+    gentle: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, damage: str
 ) -> None:
     def write_half(model: Any, tokenizer: Any, folder: Path, end_tokens: list[str]) -> None:
         save.export_adapter(model, tokenizer, folder, end_tokens)
@@ -151,9 +151,12 @@ def test_an_adapter_whose_files_differ_from_the_trained_one_gets_a_warning(
 
     run = shutil.copytree(gentle, tmp_path / "run")
     monkeypatch.setattr(export, "export_adapter", write_half)
-    raylm.export(run)
-    (warning,) = list_warnings(caplog)
-    assert warning.startswith(str(run / "adapter"))
+    for folder in ("adapter", "export"):
+        shutil.rmtree(run / folder)
+    with pytest.raises(ModelError, match="adapter: was not written"):
+        raylm.export(run)
+    assert not (run / "adapter").exists()
+    assert (run / "export" / "config.json").is_file()
 
 
 @pytest.mark.parametrize(("rate", "dtype"), [(1e-2, "bfloat16"), (6e-5, "float16"), (2e-7, "float32")])

@@ -275,6 +275,13 @@ def test_what_is_uncertain_only_gets_a_warning(
     assert [record.levelname for record in caplog.records].count("WARNING") == 1
 
 
+def test_a_length_that_auto_raised_must_fit(describe: Describe) -> None:
+    config = describe(FULL, "export.enabled=false")
+    workload = replace(describe_workload(config), has_grown_length=True)
+    with pytest.raises(DoesNotFitError, match=r"too little memory.*It fits with .*lower max_seq_len"):
+        check_memory(config, workload, cards(13.6, 1))
+
+
 @pytest.mark.parametrize(
     ("settings", "gpus_per_node", "warns"),
     [
