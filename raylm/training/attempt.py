@@ -140,7 +140,7 @@ def begin_attempt(run: OpenRun, data: PreparedData, layout: Layout, resources: R
         CheckpointError: The data doesn't match the attempt that it continues.
     """
     config = run.resolved.fit_rate_to_batch(layout.apply(data.steps.apply(run.config)))
-    if data.held_out and not run.resume_point.earlier:  # a later attempt keeps the ratio that `auto` stood for
+    if isinstance(data.held_out, HeldOutRows) and not run.resume_point.earlier:  # later attempts keep this ratio
         config = config.replace({"data.eval_ratio": data.held_out.ratio})
     resources = replace(resources, engine_gpu_share=layout.engine_gpu_share)
     if not config.cluster.is_elastic:
@@ -253,11 +253,6 @@ def _clear_outdated_windows(job: WorkerJob, num_windows: int) -> None:
 def _describe_attempt(run: OpenRun, config: TrainConfig, data: PreparedData, *, number: int) -> Attempt:
     resolved = run.resolved
     point = run.resume_point
-<<<<<<< HEAD
-=======
-    if isinstance(data.held_out, HeldOutRows) and not point.earlier:  # later attempts keep what `auto` stood for
-        config = config.replace({"data.eval_ratio": data.held_out.ratio})
->>>>>>> lengths
     return Attempt(
         number=number,
         first_step=point.step,
