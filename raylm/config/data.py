@@ -22,6 +22,7 @@ _OBJECT_TYPES = (
     "pandas.DataFrame",
     "pyarrow.Table",
 )
+FallbackTemplate = Literal["plain", "deepseek"]
 ColumnNames = dict[str, str | tuple[str, ...]]
 OnBadRow = Literal["auto", "error", "quarantine"]
 AUTO_SEQ_LEN = 4096
@@ -189,8 +190,16 @@ class DataConfig(BaseConfig):
     """Seed that picks the rows for `data.sample`, `data.train_ratio` and each window. It's separate from `run.seed`, so
     runs with different seeds see the same rows."""
     template: Annotated[str, Mark.YAML, Mark.NEWLINES] = "auto"
-    """Chat template: `auto` (the tokenizer's own, or a plain-text one if it has none), a preset (`raylm data templates`
-    lists them), a YAML file, or one line with {input_text}, which also applies to `text2text` rows."""
+    """Chat template: `auto` (the tokenizer's own, but see `fallback_template` and `ensure_end_token`), a preset
+    (`raylm data templates` lists them), a YAML file, or one line with {input_text}, which also applies to `text2text`
+    rows."""
+    fallback_template: FallbackTemplate = "plain"
+    """The preset that `template=auto` uses for conversations if the model has no chat template. With `deepseek`,
+    answers start with a space."""
+    ensure_end_token: bool = True
+    """Make sure that answers end, even if the base model never learned the template's end token and the output layer is
+    frozen, as with LoRA. `template=auto` then becomes `plain` if the rows allow it. Otherwise, the token is added to
+    `lora.trainable_token_indices`."""
     chat_template_kwargs: dict[str, bool | int | float | str] = {}
     """Chat template variables, such as {enable_thinking: false}. A column with this name overrides them per row. They
     become the exported template's defaults, so servers use them too."""

@@ -5,7 +5,7 @@ from typing import Annotated, Any, Literal, Self
 from pydantic import Field, model_validator
 
 from raylm.config.base import BaseConfig, Location, Mark
-from raylm.config.data import StopStrings
+from raylm.config.data import FallbackTemplate, StopStrings
 from raylm.config.engine import ENGINE_NAMES, EngineDtype
 from raylm.config.placement import ActorPlacementConfig
 from raylm.config.shared import ModelConfig, RopeConfig
@@ -81,6 +81,8 @@ class InferenceConfig(ActorPlacementConfig):
     """System prompt for conversations that have none. Default: the `data.system` exported with the model or adapter."""
     template: Annotated[str, Mark.NEWLINES] = "auto"
     """Chat template; see `data.template`. `none` continues plain text without a template."""
+    fallback_template: FallbackTemplate | None = None
+    """See `data.fallback_template`. Default: the one that the model was trained with, or else `plain`."""
     chat_template_kwargs: dict[str, bool | int | float | str] = {}
     """Chat template variables, such as {enable_thinking: false}. A column with this name overrides them per row."""
 

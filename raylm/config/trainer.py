@@ -300,8 +300,8 @@ class LoraConfig(BaseConfig):
     """Also train and save the embeddings of tokens added by `raylm vocab extend`. If false, the model won't learn
     them."""
     trainable_token_indices: tuple[Annotated[int, Field(ge=0)], ...] = ()
-    """IDs of other tokens whose input and output embeddings to train, such as an end token the base model never
-    learned. vLLM can then serve the exported model, but not the adapter."""
+    """IDs of other tokens whose input and output embeddings to train. `data.ensure_end_token` may add the end
+    token. vLLM can then serve the exported model, but not the adapter."""
 
 
 class LisaConfig(BaseConfig):

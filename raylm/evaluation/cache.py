@@ -41,7 +41,7 @@ _SAME_EVALUATION = {"adapter", "data", "tasks", "suite", "max_rows", "system", "
 _LOCATIONS = {"model", "adapter", "revision", "template"}
 _WITHOUT_EFFECT = {"num_replicas", "num_cpus", "cluster_address", "api_key_env", "concurrency"}
 _FOR_GENERATION = {"backend", "engine", "speculation", "kv_cache_gib"}
-_FOR_CHATS = {"system", "chat_template_kwargs"}
+_FOR_CHATS = {"system", "fallback_template", "chat_template_kwargs"}
 
 
 class CacheEntry(Generic[ValueT]):

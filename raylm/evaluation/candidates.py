@@ -6,13 +6,15 @@ import sys
 from collections.abc import Sequence
 from contextlib import closing
 from dataclasses import dataclass, replace
+from pathlib import Path
 
 from raylm.config.evaluation import WHOLE_ANSWER, EvaluateConfig, TaskConfig
 from raylm.config.inference import InferenceConfig, SamplingConfig
 from raylm.config.rollout import AUTO_MAX_TOKENS
 from raylm.data.schema import IMAGE_MARK, Message
-from raylm.data.templates.resolve import AUTO
+from raylm.data.templates.resolve import AUTO, PLAIN_PRESET, find_end_tokens
 from raylm.engines.tool_parsers import find_tokenizer_folder, lacks_chat_template
+from raylm.engines.vllm_engine import load_engine_tokenizer
 from raylm.errors import ConfigError, ModelError, RaylmError
 from raylm.evaluation.generative import build_requests
 from raylm.evaluation.jobs import Job, has_chat_task, list_bare_datasets, list_dataset_files
@@ -26,6 +28,7 @@ from raylm.inference.lengths import choose_max_tokens
 from raylm.inference.plan import EnginePlan, GenerationLoad, check_settings_apply, complete_plans, locate_engine
 from raylm.models.files.export_record import find_record
 from raylm.models.files.folder import has_score_head, locate_model, read_config_json, resolve_model_folder
+from raylm.models.files.generation_config import read_declared_end_ids
 from raylm.runs.parents import PARENT_FOLDERS
 from raylm.runs.resolve import resolve_starting_model
 from raylm.storage.filesystem import format_path
@@ -205,21 +208,26 @@ def _share_prompt(
         logger.warning("%s was trained with a different system prompt, which can skew the comparison.", old.name)
     exported = find_record(new.tokenizer_folder).chat_template_kwargs if new.tokenizer_folder else {}
     variables = exported | config.chat_template_kwargs
-    changes = {
+    changes: dict[str, object] = {
         "template": _choose_old_template(config, explicit.template, old, new, jobs),
         "chat_template_kwargs": variables if old.accepts_template_variables else explicit.chat_template_kwargs,
     }
+    if old.plan.model:
+        changes["fallback_template"] = config.fallback_template or new.plan.record.fallback_template
     return old.plan.use_prompt(config.replace(changes))
 
 
 def _choose_old_template(config: EvaluateConfig, own: str, old: Candidate, new: Candidate, jobs: Sequence[Job]) -> str:
     """The old model keeps its own template, since it would look worse than it is in another. It gets the new one's if
-    it has none, or if it would otherwise miss the prompt around text pairs and wasn't trained without it."""
+    it has none, if training replaced it for its end token, or if it would otherwise miss the prompt around text pairs
+    and wasn't trained without it."""
     folder = old.tokenizer_folder
     if not folder:
         return own
     if lacks_chat_template(folder, {}):
         own = config.template
+    elif own == AUTO and new.plan.record.template_setting == PLAIN_PRESET and _is_base_with_template(old, folder):
+        own = PLAIN_PRESET
     if not new.plan.record.wraps_text2text:
         return own
     unprompted = list_bare_datasets(config, jobs, own, folder)
@@ -230,6 +238,15 @@ def _choose_old_template(config: EvaluateConfig, own: str, old: Candidate, new: 
         problem = f"{old.name} gets text2text rows without the prompt of {new.name}, which can skew the comparison."
         logger.warning("%s To use it for both, set template to the run's data.template.", problem)
     return own
+
+
+def _is_base_with_template(old: Candidate, folder: str) -> bool:
+    """Returns whether a local model doesn't stop at its own chat template's end token, like Qwen's base models."""
+    if old.plan.model is None:
+        return False
+    tokenizer = load_engine_tokenizer(folder, old.plan.config.engine_arguments)
+    end_ids = tokenizer.convert_tokens_to_ids(find_end_tokens(tokenizer, old.name))
+    return read_declared_end_ids(Path(folder)).isdisjoint(end_ids)
 
 
 def _check_settings(config: EvaluateConfig, candidates: Sequence[Candidate], *, generates: bool) -> None:

@@ -176,6 +176,7 @@ class LoglikelihoodScorer(ABC):
         """
         from raylm.data.templates.resolve import (
             AUTO,
+            PLAIN_PRESET,
             find_reasoning_markers,
             load_chat_template,
             warn_about_unknown_variables,
@@ -186,6 +187,7 @@ class LoglikelihoodScorer(ABC):
         data = DataConfig(
             train=config.data or "none",
             template=config.template,
+            fallback_template=config.fallback_template or PLAIN_PRESET,
             chat_template_kwargs=config.chat_template_kwargs,
             role_map=config.role_map,
             system=config.system,
@@ -201,7 +203,7 @@ class LoglikelihoodScorer(ABC):
         self._template = None
         if needs_chat:
             self._template = load_chat_template(
-                config.template, self._tokenizer, source.name, config.chat_template_kwargs
+                config.template, self._tokenizer, source.name, config.chat_template_kwargs, config.fallback_template
             )
         markers = find_reasoning_markers(AUTO, self._tokenizer, source.name, config.chat_template_kwargs)
         self._completion_reader = CompletionReader(self._tokenizer, markers)

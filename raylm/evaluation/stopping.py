@@ -87,7 +87,9 @@ def _find_template_markers(model: InferenceConfig) -> Sequence[str]:
     if model.template == PLAIN:
         return ()
     tokenizer = load_engine_tokenizer(locate_tokenizer_files(model), model.engine_arguments)
-    template = load_chat_template(model.template, tokenizer, model.model, model.chat_template_kwargs)
+    template = load_chat_template(
+        model.template, tokenizer, model.model, model.chat_template_kwargs, model.fallback_template
+    )
     try:
         between = template.render_prompt(_TRIAL_CHAT).partition("AN_ANSWER")[2].partition("NEXT_QUESTION")[0]
     except RowProblem:  # it has only one turn

@@ -92,7 +92,9 @@ def prepare_export_tokenizer(
     data = config.data
     has_new_defaults = tokenizer.chat_template and (data.chat_template_kwargs or data.system)
     if data.template != AUTO or uses_fallback or has_new_defaults:
-        template = load_chat_template(data.template, tokenizer, model_config.path, data.chat_template_kwargs)
+        template = load_chat_template(
+            data.template, tokenizer, model_config.path, data.chat_template_kwargs, data.fallback_template
+        )
         tokenizer.chat_template = template.export(data.system)
     return tokenizer, find_end_tokens(tokenizer, model_config.path)
 
@@ -101,7 +103,7 @@ def record_settings(config: TrainConfig, aliases: Sequence[Mapping[str, str]]) -
     """Returns a record with the settings that a run's model needs, given `Attempt.aliases`."""
     datasets = zip(config.data.train, aliases or repeat({}), strict=False)
     return ExportRecord(
-        **config.data.model_dump(include={"date", "role_map", "allow_special_tokens"}),
+        **config.data.model_dump(include={"date", "fallback_template", "role_map", "allow_special_tokens"}),
         template_setting=config.data.template,
         layouts=tuple(DatasetLayout(source.format, source.columns, dict(guessed)) for source, guessed in datasets),
         wants_chat=config.data.template != AUTO or bool(config.data.system),

@@ -87,7 +87,7 @@ class EnginePlan:
 
     def use_prompt(self, config: InferenceConfig) -> "EnginePlan":
         """Returns the plan with another config's system prompt, template and variables."""
-        settings = config.model_dump(include={"system", "chat_template_kwargs"})
+        settings = config.model_dump(include={"system", "fallback_template", "chat_template_kwargs"})
         settings["template"] = make_yaml_absolute(config.template)
         return replace(self, config=self.config.replace(settings))
 

@@ -125,6 +125,8 @@ def _is_harmless(key: str, value: object) -> bool:
 
 def _is_chosen(key: str, default: object) -> bool:
     """Returns whether a default leaves the value to raylm. An objective's None only stands for a fixed default."""
+    if key == "lora.trainable_token_indices":  # gets the model's end token
+        return True
     return isinstance(default, dict) or default == "auto" or (default is None and not key.startswith("objective."))
 
 

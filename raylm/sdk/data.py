@@ -20,6 +20,7 @@ _ROW_SETTINGS = frozenset(
         "columns",
         "role_map",
         "template",
+        "fallback_template",
         "chat_template_kwargs",
         "system",
         "date",
@@ -96,7 +97,9 @@ def tokenize(
         raise ConfigError("data", "would replace the dataset.", "Remove it. To mix datasets, use Dataset.union.")
     (rows,) = loaded.objects
     with save_first_rows(rows) as (file, typed):
-        _, first_rows = resolve_data(loaded.with_paths({rows: file}), searched_rows=search_rows(rows))
+        # The run that trains on these tokens exports the model's own template, and trains its end token if need be.
+        config = loaded.with_paths({rows: file}).replace({"data.ensure_end_token": False})
+        _, first_rows = resolve_data(config, searched_rows=search_rows(rows))
         first_rows.log_layouts()
         check_columns([replace(first_rows.files[0], column_syntax="`columns={mapping}`")], first_rows.config.role_map)
         text_only = replace(first_rows.tokenizer_source, text_only=True)

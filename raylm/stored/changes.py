@@ -25,5 +25,9 @@ CHANGES: list[Change] = [
     Converted("attempt", "settings", conversions.complete_settings),
     Added("checkpoint", "new_names", was={}),
     Added("trial", "version", was="0.9.0"),
+    Added("settings", "data.fallback_template", was="deepseek"),
+    Added("settings", "data.ensure_end_token", was=False),
+    Added("export record", "fallback_template", was="deepseek"),
+    Added("inference settings", "fallback_template", was=None),
 ]
 """An entry's `kind` is the name of a `Stored` type, or `settings` for training settings wherever they're stored."""

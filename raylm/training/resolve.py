@@ -153,16 +153,17 @@ def resolve(
 
 
 def resolve_with_tokenizer(resolved: ResolvedRun) -> ResolvedRun:
-    """Chooses the thinking switch and rollout lengths that suit the data, and checks that the model, its tokenizer and
-    the settings fit together. Raises RaylmError if they don't."""
+    """Chooses the end token, thinking switch and rollout lengths that suit the data, and checks that the model, its
+    tokenizer and the settings fit together. Raises RaylmError if they don't."""
     config = resolved.config
     from raylm.data.templates.resolve import warn_about_unknown_variables
     from raylm.data.thinking import resolve_thinking
     from raylm.exporting.checkpoint import prepare_export_tokenizer
     from raylm.exporting.save import check_savable
     from raylm.optim.build import check_optimizer
+    from raylm.training.checks.end_tokens import resolve_end_token
     from raylm.training.checks.method import check_compiler
-    from raylm.training.checks.models import check_embedding, check_models, check_tokenizers
+    from raylm.training.checks.models import check_embedding, check_models, check_teacher
     from raylm.training.checks.optimizer import check_own_optimizer
 
     check_optimizer(config.optimizer)
@@ -187,6 +188,11 @@ def resolve_with_tokenizer(resolved: ResolvedRun) -> ResolvedRun:
             problem = "has tools, but the chat template omits them or writes calls in an unknown format."
             raise ConfigError("rollout.environment", problem, "Set a different data.template, such as qwen3.")
     train.check_template()
+    chosen = resolve_end_token(config, train)
+    if chosen.lora != config.lora:
+        check_models(resolve_lengths(chosen))
+    config = chosen
+    train = train.copy_with(config=config.data)
     warn_about_unknown_variables(config.data.template, tokenizer, model.path, config.data.chat_template_kwargs)
     config = resolve_thinking(config, train)
     if config.rollout:
@@ -195,7 +201,8 @@ def resolve_with_tokenizer(resolved: ResolvedRun) -> ResolvedRun:
         validation = train.copy_with(files=resolved.eval_files, sources=config.data.eval, setting="data.eval")
         datasets = [train, validation] if config.objective.is_online else [validation]
         config = choose_rollout_lengths(config, datasets, context=find_context(config))
-    check_tokenizers(config, model_config, train)
+    if config.objective.teacher:
+        check_teacher(config, tokenizer)
     tokenizer, _ = prepare_export_tokenizer(config, tokenizer)
     check_embedding(config, tokenizer, model_config, model.path)
     if config.export.enabled:
@@ -213,7 +220,7 @@ def resolve_data(
         searched_rows: See `resolve_thinking`.
 
     Returns:
-        The settings with the thinking switch and lengths that suit the data, and the dataset.
+        The settings with the template, thinking switch and lengths that suit the data, and the dataset.
 
     Raises:
         RaylmError: The settings, tokenizer or files can't be used.
@@ -221,6 +228,7 @@ def resolve_data(
     from raylm.data.thinking import resolve_thinking
     from raylm.models.image_options import check_image_options
     from raylm.rollouts.lengths import choose_rollout_lengths
+    from raylm.training.checks.end_tokens import resolve_end_token
 
     pins = HubPins({})
     config = config.replace({"data.cache": choose_cache(config.data.cache, config.run.storage_path)})
@@ -230,6 +238,7 @@ def resolve_data(
     config, tokenizer = _locate_tokenizer(config, needs_weights=False)
     check_image_options(config.model)
     dataset = dataset.copy_with(model=tokenizer)
+    config = resolve_end_token(config, dataset)
     config = resolve_thinking(config, dataset, searched_rows)
     if not (config.rollout and config.objective.is_online):
         config = resolve_lengths(config)
@@ -342,6 +351,8 @@ def _inherit_settings(config: TrainConfig) -> TrainConfig:
         record = replace(record, chat_template_kwargs=variables)
     settings = {name: getattr(record, name) for name in INHERITED_SETTINGS - config.data.model_fields_set}
     settings["chat_template_kwargs"] = record.chat_template_kwargs | config.data.chat_template_kwargs
+    if record.fallback_template and "fallback_template" not in config.data.model_fields_set:
+        settings["fallback_template"] = record.fallback_template
     data = config.data.replace({**settings, "template": template})
     model = record.configure_base(config.model)
     own = [*config.model, *config.data]

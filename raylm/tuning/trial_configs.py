@@ -116,6 +116,7 @@ class TrialConfigs:
         self._base = flatten_overrides(self.config.base)
         self.working_dir: str = make_job_paths_relative(os.getcwd())
         self._checked: dict[str, ResolvedRun] = {}
+        self._templates: dict[tuple[str, str | None], str] = {}
         self.earlier = EarlierTrials()
         self._auto_workers: dict[str, int] = {}
         is_left_over = sweep_dir.uri and not sweep_dir.has_trials()  # the working copy of a deleted sweep
@@ -382,10 +383,21 @@ class TrialConfigs:
             if relevant_settings not in self._checked:
                 self._checked[relevant_settings] = resolve_with_tokenizer(resolved)
         checked = self._checked[relevant_settings]
-        chosen = checked.config.data.model_dump(include={"chat_template_kwargs", "max_seq_len"})
+        chosen = checked.config.data.model_dump(include={"template", "chat_template_kwargs", "max_seq_len"})
         data = resolved.config.data.replace(chosen)
         config = resolved.config.replace({"data": data, "rollout": checked.config.rollout})
+        if tokens := checked.config.lora.trainable_token_indices:
+            config = config.replace({"lora.trainable_token_indices": tokens})
+        if "data.template" not in self.config.space:
+            self._check_same_template(config)
         return replace(resolved, config=config, agent_ignores_columns=checked.agent_ignores_columns)
+
+    def _check_same_template(self, config: TrainConfig) -> None:
+        """Raises ConfigError if `auto` gives one model several templates, since their losses can't be compared."""
+        start = (config.model.path, config.lora.adapter)
+        if self._templates.setdefault(start, config.data.template) != config.data.template:
+            problem = "would be `plain` in only some trials, because of the end token, so their losses would differ."
+            raise ConfigError("data.template", problem, "Set it for all trials, to plain or another preset.")
 
 
 _IGNORED_SETTINGS: dict[str, bool | set[str]] = {

@@ -145,7 +145,7 @@ def test_a_chat_task_needs_no_chat_template(tiny_model_dir: Path, tmp_path: Path
     (base / "chat_template.jinja").unlink()
     question = QUESTIONS[0]
     (line,) = _scorer(base, needs_chat=True).score_questions(TASK.replace({"chat": True}), [question])
-    expected = [_expected(base, f"User: {question.prompts[0]}\n\nAssistant:", text) for text in question.completions]
+    expected = [_expected(base, f"User: {question.prompts[0]}\n\nAssistant:\n", text) for text in question.completions]
     assert line["log_likelihoods"] == pytest.approx(expected, abs=1e-4)
 
 

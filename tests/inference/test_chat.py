@@ -144,7 +144,7 @@ def test_a_model_without_a_template_gets_the_one_from_training(model: Path) -> N
     (model / "chat_template.jinja").unlink()
     passes = force_reply(model, "yes<|im_end|>")
     assert raylm.chat(model, "hello") == "yes"
-    assert AutoTokenizer.from_pretrained(model).decode(passes[0]) == "User: hello\n\nAssistant:"
+    assert AutoTokenizer.from_pretrained(model).decode(passes[0]) == "User: hello\n\nAssistant:\n"
 
 
 def test_a_model_is_kept_until_its_files_change_or_another_function_runs(

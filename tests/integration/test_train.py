@@ -219,7 +219,7 @@ def test_a_base_model_learns_a_preset_and_is_exported_with_it(
     overrides = {"data.template": "auto", "data.truncation": "keep_start", "run.output": str(tmp_path / "auto")}
     auto = in_process.train(watched, overrides)
     text = AutoTokenizer.from_pretrained(auto.export_dir).apply_chat_template(messages, tokenize=False)
-    assert text == "<|endoftext|>User: hi\n\nAssistant: yes<|endoftext|>"
+    assert text == "<|endoftext|>User: hi\n\nAssistant:\nyes<|endoftext|>"
 
 
 @pytest.fixture

@@ -161,5 +161,5 @@ def test_the_fallback_template_is_exported_only_if_it_was_trained() -> None:
     assert tokenizer.chat_template is None
     config = load_config(TrainConfig, {"model": {"path": "base"}, "data": {"train": "rows.jsonl", "system": "Trained"}})
     tokenizer, end_tokens = prepare_export_tokenizer(config, tokenizer, uses_fallback=True)
-    assert render(tokenizer, QUESTION, add_generation_prompt=True) == "Trained\n\nUser: Hi\n\nAssistant:"
+    assert render(tokenizer, QUESTION, add_generation_prompt=True) == "Trained\n\nUser: Hi\n\nAssistant:\n"
     assert end_tokens == [tokenizer.eos_token]

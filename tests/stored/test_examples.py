@@ -96,6 +96,16 @@ def test_a_run_is_evaluated_against_its_base(expected, ray_cluster):
 
 
 @pytest.mark.integration
+def test_a_run_keeps_the_fallback_template_of_its_release(expected):
+    (result,) = raylm.evaluate("runs/plain", metrics="loss", output="evaluations").results
+    base_loss = next(iter(result.scores.values())).value
+    assert base_loss == pytest.approx(expected["metrics"]["plain"]["eval/loss@0"], abs=1e-4)
+    model, *settings = STOPPED_RUNS["plain"]
+    in_process.train(None, [f"model={model}", *settings, "output=runs/plain", "resume=auto", "callbacks=[]"])
+    assert read_losses(Path("runs/plain")) == pytest.approx(expected["metrics"]["plain"], abs=2e-4)
+
+
+@pytest.mark.integration
 @pytest.mark.parametrize("name", OFFLINE_RUNS)
 def test_a_run_resumes_with_the_losses_of_its_own_release(name, expected, request):
     if name == "streamed":

@@ -34,7 +34,7 @@ def compute_cache_keys(dataset: FileDataset) -> tuple[str, ...]:
     options = config.model_dump(
         include={"max_seq_len", "chunk_len", "loss_on", "truncation", "allow_special_tokens", "role_map", "system"}
     )
-    shared = (TOKENS_VERSION, vocabulary, text, date, options)
+    shared = (TOKENS_VERSION, vocabulary, text, bool(template and template.is_fallback), date, options)
     return tuple(compute_key(*shared, file.format, file.columns, file.aliases) for file in dataset.files)
 
 

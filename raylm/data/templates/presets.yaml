@@ -1,4 +1,5 @@
-# LMFlow's templates (src/lmflow/utils/conversation_template), and qwen3 from Qwen/Qwen3-8B. presets.py describes the keys.
+# LMFlow's templates (src/lmflow/utils/conversation_template), qwen3 from Qwen/Qwen3-8B, and raylm's own `plain`.
+# presets.py describes the keys. Stored runs name these presets, so a change to one needs a new name.
 # Intended differences from LMFlow: the header of an assistant turn carries no loss, turns with one tool call end in the same way as
 # those with two, and an unsupported system prompt or tool is an error instead of a warning.
 
@@ -110,6 +111,9 @@ phi3:
   end: "<|end|>"
   after: "\n"
   last_after: "\n{eos}"
+
+# After a space, a model would have to start each answer with one, since tokenizers join it to the next word.
+plain: {base: deepseek, header: "Assistant:\n"}
 
 qwen2: {base: chatml}
 

@@ -10,7 +10,7 @@ from functools import cache, partial
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any
 
-from raylm.config.data import DataConfig
+from raylm.config.data import DataConfig, FallbackTemplate
 from raylm.data.formats.reasoning import ReasoningMarkers
 from raylm.data.problems import RowProblem
 from raylm.data.templates.chat import ChatTemplate
@@ -33,8 +33,8 @@ PLAIN = "none"
 logger = logging.getLogger(__name__)
 
 AUTO = "auto"
-_FALLBACK_PRESET = "deepseek"
-"""What `auto` means for a model without a chat template. It needs no token that a base model hasn't learned."""
+PLAIN_PRESET: FallbackTemplate = "plain"
+"""The preset for base models. It needs no token that they haven't learned."""
 _TOKEN = re.compile(r"<[|｜][^<>\s]+[|｜]>|<(?:start|end)_of_turn>")
 _NOT_SUGGESTED = ("gemma", "llama3_for_tool", "qwen2_for_tool")
 """These reproduce LMFlow, with a system prompt outside any turn, or tool calls without the tags that servers parse."""
@@ -103,13 +103,18 @@ def _find_missing_tokens(preset: Preset, tokenizer: "PreTrainedTokenizerBase") -
 
 
 def load_chat_template(
-    setting: str, tokenizer: "PreTrainedTokenizerBase", name: str, options: Mapping[str, Any] = MappingProxyType({})
+    setting: str,
+    tokenizer: "PreTrainedTokenizerBase",
+    name: str,
+    options: Mapping[str, Any] = MappingProxyType({}),
+    fallback: FallbackTemplate | None = None,
 ) -> ChatTemplate:
     """Returns the chat template for a `data.template` setting.
 
     Args:
         name: Name of the model, for messages.
         options: As `data.chat_template_kwargs`.
+        fallback: As `data.fallback_template`.
 
     Raises:
         ConfigError: The template is invalid.
@@ -125,7 +130,7 @@ def load_chat_template(
         if not tokenizer.eos_token:
             problem = "its tokenizer has no chat template and no end token."
             raise ModelError(name, problem, "Set eos_token in tokenizer_config.json.")
-        jinja = PRESETS[_FALLBACK_PRESET].to_jinja()
+        jinja = PRESETS[fallback or PLAIN_PRESET].to_jinja()
         return ChatTemplate(tokenizer, "the plain-text template", jinja, options, suggest, is_fallback=True)
     preset = read_template(setting)
     if not tokenizer.eos_token and "{eos}" in str(preset):

@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any
 
+from raylm.config.data import FallbackTemplate
 from raylm.data.formats.segments import Segment
 from raylm.data.problems import RowProblem
 from raylm.data.templates.resolve import AUTO, PLAIN, load_chat_template
@@ -28,6 +29,7 @@ class PromptEncoder:
         name: str,
         template: str = AUTO,
         options: Mapping[str, Any] = MappingProxyType({}),
+        fallback: FallbackTemplate | None = None,
     ) -> None:
         """Raises DataError and ModelError if the template is not supported.
 
@@ -36,8 +38,9 @@ class PromptEncoder:
             name: Name of the model, for messages.
             template: As `data.template`, or `none` for plain text only.
             options: As `data.chat_template_kwargs`.
+            fallback: As `data.fallback_template`.
         """
-        self._template = None if template == PLAIN else load_chat_template(template, tokenizer, name, options)
+        self._template = None if template == PLAIN else load_chat_template(template, tokenizer, name, options, fallback)
         self.uses_fallback_template = self._template is not None and self._template.is_fallback
         self._bos = detect_added_bos(tokenizer)
         end_tokens = self._template.get_end_tokens() if self._template else []

@@ -46,7 +46,9 @@ class PromptReader:
     ) -> None:
         """Loads the chat template. Its arguments and errors are the same as RowTokenizer's."""
         use = options.use
-        self._encoder = PromptEncoder(tokenizer, source.name, config.template, config.template_options)
+        self._encoder = PromptEncoder(
+            tokenizer, source.name, config.template, config.template_options, config.fallback_template
+        )
         self._parsers = [
             PromptParser(
                 file.format, file.columns, config.template, config.role_map, config.system, "last", file=file, use=use

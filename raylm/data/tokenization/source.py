@@ -69,5 +69,7 @@ def load_template(
     """Returns the chat template, or None if the model has none and can't use the fallback."""
     if config.template == AUTO and not tokenizer.chat_template and not tokenizer.eos_token:
         return None
-    template = load_chat_template(config.template, tokenizer, source.name, config.template_options)
+    template = load_chat_template(
+        config.template, tokenizer, source.name, config.template_options, config.fallback_template
+    )
     return None if template.is_fallback and not source.allows_fallback else template

@@ -51,7 +51,9 @@ class TextCodec:
         """
         self.tokenizer = load_engine_tokenizer(locate_tokenizer_files(config), config.engine_arguments)
         self._system = config.system
-        self._encoder = PromptEncoder(self.tokenizer, config.model, config.template, config.chat_template_kwargs)
+        self._encoder = PromptEncoder(
+            self.tokenizer, config.model, config.template, config.chat_template_kwargs, config.fallback_template
+        )
         markers = find_reasoning_markers(config.template, self.tokenizer, config.model, config.chat_template_kwargs)
         self._reader = CompletionReader(self.tokenizer, markers)
         self._lock = threading.RLock()

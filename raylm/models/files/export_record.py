@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from pydantic import PositiveInt
 
-from raylm.config.data import ColumnNames
+from raylm.config.data import ColumnNames, FallbackTemplate
 from raylm.config.inference import InferenceConfig
 from raylm.config.shared import ModelConfig, RopeConfig
 from raylm.errors import ModelError
@@ -75,6 +75,7 @@ class ExportRecord:
     chat_template_kwargs: dict[str, TemplateValue] = field(default_factory=dict)
     template_setting: str | None = "auto"
     """The run's `data.template`, or None if that's a file."""
+    fallback_template: FallbackTemplate | None = None
     date: datetime.date | None = None
     role_map: dict[str, str] = field(default_factory=dict)
     allow_special_tokens: bool = False
@@ -111,7 +112,8 @@ class ExportRecord:
         """Returns the settings with the trained system prompt and template variables. The user's own win."""
         system = self.system if config.system is None else config.system
         variables = self.chat_template_kwargs | config.chat_template_kwargs
-        return config.replace({"system": system, "chat_template_kwargs": variables})
+        fallback = config.fallback_template or self.fallback_template
+        return config.replace({"system": system, "chat_template_kwargs": variables, "fallback_template": fallback})
 
     def add_template(self, tokenizer: "PreTrainedTokenizerBase") -> "ExportRecord":
         """Returns the record with a tokenizer's chat template, and that template's defaults."""

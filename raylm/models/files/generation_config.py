@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from raylm.errors import ModelError, first_line
 from raylm.models.files.download import fetch_model
+from raylm.models.files.folder import read_json
 
 if TYPE_CHECKING:
     from transformers import GenerationConfig
@@ -65,6 +66,13 @@ def has_sampling(settings: Mapping[str, object]) -> bool:
 def add_default_sampling(settings: Mapping[str, Any]) -> dict[str, Any]:
     """Returns a base model's generation settings as its fine-tunes inherit them."""
     return dict(settings) if has_sampling(settings) else {**settings, **DEFAULT_SAMPLING}
+
+
+def read_declared_end_ids(folder: Path) -> set[int]:
+    """Returns the end tokens in a model's config and generation settings."""
+    config = read_json(folder / "config.json")
+    sections = (config, config.get("text_config") or {}, read_json(folder / GENERATION_FILE))
+    return {token for section in sections for token in list_eos_token_ids(section.get("eos_token_id"))}
 
 
 def list_eos_token_ids(eos_token_id: int | list[int] | None) -> list[int]:

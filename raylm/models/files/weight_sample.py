@@ -12,8 +12,9 @@ import statistics
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
+from itertools import groupby
 from pathlib import Path
-from typing import BinaryIO, cast
+from typing import TYPE_CHECKING, BinaryIO, cast
 
 from raylm.errors import ModelError
 from raylm.models.files.download import fetch_model, open_model_uri
@@ -24,6 +25,9 @@ from raylm.storage.hub_client import as_connection_error, ask_for_commit, read_r
 from raylm.storage.remote_path import AnyPath
 from raylm.storage.safetensors_header import HeaderEntry, parse_header
 from raylm.utils.display import warn_once
+
+if TYPE_CHECKING:
+    from torch import Tensor
 
 logger = logging.getLogger(__name__)
 
@@ -122,6 +126,42 @@ def measure_weight_rms(model: str, revision: str | None = None) -> float | None:
     decoded = filter(None, (row.decode(len(row.data)) for row in sample))
     scales = [math.hypot(*values) / math.sqrt(len(values)) for values in decoded]
     return statistics.median(scales) if scales else None
+
+
+def read_matrix_rows(
+    model: str, revision: str | None, names: Sequence[str], num_rows: int, indices: Sequence[int]
+) -> "Tensor | None":
+    """Returns some rows of a matrix, (indices, columns) fp32, without downloading the rest.
+
+    Args:
+        model: A folder, a URI or a Hub ID.
+        names: The last parts of the matrix's name. The first one that matches a matrix with `num_rows` rows counts.
+
+    Returns:
+        None if there's no such matrix, or it's quantized.
+
+    Raises:
+        FileNotFoundError: The model has no weights.
+        ConnectionError: They can't be reached.
+    """
+    import torch
+
+    located = _locate_rows(_find_weight_files(model, revision))
+    matrices = {key: one for key, one in located.items() if one.is_matrix and one.entry.shape[0] == num_rows}
+    matrix = next((one for name in names for key, one in matrices.items() if f".{key}".endswith(f".{name}")), None)
+    dtypes = {"BF16": torch.bfloat16, "F16": torch.float16, "F32": torch.float32}
+    if matrix is None or matrix.entry.dtype not in dtypes:
+        return None
+    row_bytes = (matrix.entry.end - matrix.entry.start) // num_rows
+    ordered = sorted(set(indices))
+    data = bytearray()
+    with matrix.file.open("rb") as stream:
+        for _, run in groupby(enumerate(ordered), lambda pair: pair[1] - pair[0]):  # adjacent rows take one request
+            adjacent = [index for _, index in run]
+            stream.seek(matrix.entry.start + adjacent[0] * row_bytes)
+            data += stream.read(len(adjacent) * row_bytes)
+    rows = torch.frombuffer(data, dtype=dtypes[matrix.entry.dtype]).view(len(ordered), -1)
+    return rows[[ordered.index(index) for index in indices]].float()
 
 
 def _find_weight_files(model: str, revision: str | None) -> Sequence[AnyPath | _HubFile]:

@@ -313,7 +313,8 @@ class AgentServer:
 
 def resolve_template_and_parser(tokenizer: "PreTrainedTokenizerBase", data: DataConfig) -> tuple[str, str | None]:
     """Returns the training chat template and vLLM's tool call parser for it (None if the format is unknown)."""
-    template = load_chat_template(data.template, tokenizer, _MODEL, data.template_options).to_jinja(data.system)
+    loaded = load_chat_template(data.template, tokenizer, _MODEL, data.template_options, data.fallback_template)
+    template = loaded.to_jinja(data.system)
     return template, detect_tool_parser(template, json.dumps(list(tokenizer.get_added_vocab()), ensure_ascii=False))
 
 

@@ -42,6 +42,7 @@ class TaskScores(Evaluation):
             model=run.config.model.path,
             tasks=tuple(self._tasks),
             template=data.template,
+            fallback_template=data.fallback_template,
             system=data.system,
             chat_template_kwargs=data.template_options,
         )

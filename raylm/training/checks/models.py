@@ -4,7 +4,6 @@ import logging
 from typing import TYPE_CHECKING
 
 from raylm.config.train import TrainConfig
-from raylm.data.dataset import FileDataset
 from raylm.data.templates.resolve import collect_end_token_ids
 from raylm.errors import ModelError
 from raylm.models.attention.ulysses import check_heads
@@ -16,7 +15,7 @@ from raylm.models.template_defaults import find_default_system, remove_defaults
 from raylm.objectives.balancing import check_balancing
 from raylm.objectives.load import check_model_use, locate_tokenizer
 from raylm.objectives.roles import make_policy_use, make_teacher_use
-from raylm.training.checks.end_tokens import find_learned_end_ids, warn_about_untrained_end_tokens
+from raylm.training.checks.end_tokens import find_learned_end_ids
 from raylm.training.checks.method import check_method
 
 if TYPE_CHECKING:
@@ -45,18 +44,6 @@ def check_models(config: TrainConfig) -> "PretrainedConfig":
     return model_config
 
 
-def check_tokenizers(config: TrainConfig, model_config: "PretrainedConfig", dataset: FileDataset) -> None:
-    """Raises ModelError if the teacher does not fit the run. Warns about end tokens that will not be learned.
-
-    Args:
-        model_config: The policy's configuration.
-        dataset: `data.train`, whose tokenizer has the model's own chat template.
-    """
-    if config.objective.teacher:
-        _check_teacher(config, model_config, dataset.tokenizer)
-    warn_about_untrained_end_tokens(config, model_config, dataset)
-
-
 def check_embedding(
     config: TrainConfig, tokenizer: "PreTrainedTokenizerBase", model_config: "PretrainedConfig", name: str
 ) -> None:
@@ -78,7 +65,8 @@ def check_embedding(
             raise ModelError(name, problem, remedy)
 
 
-def _check_teacher(config: TrainConfig, model_config: "PretrainedConfig", tokenizer: "PreTrainedTokenizerBase") -> None:
+def check_teacher(config: TrainConfig, tokenizer: "PreTrainedTokenizerBase") -> None:
+    """Raises ModelError if the teacher does not fit the run, given the policy's tokenizer with its own template."""
     use = make_teacher_use(config)
     path = use.config.path
     teacher_config = check_model_use(use)
@@ -91,11 +79,11 @@ def _check_teacher(config: TrainConfig, model_config: "PretrainedConfig", tokeni
         logger.warning("objective.teacher: %s runs without its own system prompt. Set data.system to use it.", path)
     if remove_defaults(teacher_template) != remove_defaults(template):
         logger.warning("objective.teacher: %s has a different chat template; using the student's template", path)
-    teacher_ends = find_learned_end_ids(use.config, teacher_config, teacher_tokenizer)
+    teacher_ends = find_learned_end_ids(use.config, teacher_tokenizer)
     template_ends = set(collect_end_token_ids(tokenizer, config.model.path, config.data))
     model_ends = template_ends
     if config.objective.is_online:
-        model_ends = find_learned_end_ids(config.model, model_config, tokenizer)
+        model_ends = find_learned_end_ids(config.model, tokenizer)
     if not teacher_ends or not model_ends or teacher_ends & model_ends:
         return
     remedy = "Use a chat template that ends completions like the teacher, or another teacher."

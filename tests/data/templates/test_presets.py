@@ -63,6 +63,7 @@ GOLDEN = {
         "<s><|system|>\nS<|end|>\n<|user|>\nq1<|end|>\n<|assistant|>\n[a1<|end|>]\n"
         "<|user|>\nq2<|end|>\n<|assistant|>\n[a2<|end|>]\n</s>"
     ),
+    "plain": "<s>S\n\nUser: q1\n\nAssistant:\n[a1</s>]User: q2\n\nAssistant:\n[a2</s>]",
     "qwen2": CHATML,
     "qwen2_5": CHATML,
     "qwen2_5_1m": CHATML,

@@ -185,9 +185,28 @@ def _demo_rows() -> Iterator[Any]:
 
 
 @needs_shared
+@pytest.mark.parametrize("name", ["gpt2", "llama2", "phi3", "smollm2"])
+def test_the_plain_template_trains_no_space_before_an_answer(name: str) -> None:
+    """The prompt comes from Transformers, and engines decode an answer as the prompt's continuation."""
+    tokenizer = _real(name)
+    template = load_chat_template("plain", tokenizer, name)
+    messages = [{"role": "user", "content": "Where?"}, {"role": "assistant", "content": "Cotto is a cafe."}]
+    (segments,) = template.render({"messages": messages}).sequences
+    assert "".join(segment.text for segment in segments if segment.loss) == f"Cotto is a cafe.{tokenizer.eos_token}"
+    options = {"chat_template": template.to_jinja(), "return_dict": False}
+    prompt = tokenizer.apply_chat_template(messages[:1], add_generation_prompt=True, **options)
+    trained = tokenizer.apply_chat_template(messages, **options)
+    assert trained[: len(prompt)] == prompt
+    assert trained[-1] == tokenizer.eos_token_id
+    assert tokenizer.decode(trained[:-1]).removeprefix(tokenizer.decode(prompt)) == "Cotto is a cafe."
+
+
+@needs_shared
 @pytest.mark.parametrize(
     ("name", "template"),
     [
+        ("gpt2", "plain"),
+        ("llama2", "plain"),
         ("gpt2", "deepseek_v2"),
         ("gpt2", "disable"),
         ("gpt2", "qwen2_for_tool"),

@@ -259,11 +259,11 @@ def test_plain_text_needs_no_chat_template(tokenizer: Any) -> None:
 def test_only_conversations_get_the_fallback_template(tokenizer: Any) -> None:
     base = copy.deepcopy(tokenizer)
     base.chat_template = None
-    prompt = "User: hi\n\nAssistant:"
-    columns = _table(rows_of(base), chat("hi", "yes"), {"text": f"{prompt} yes"}, {"input": prompt, "output": " yes"})
+    prompt = "User: hi\n\nAssistant:\n"
+    columns = _table(rows_of(base), chat("hi", "yes"), {"text": f"{prompt}yes"}, {"input": prompt, "output": "yes"})
     assert columns["uses_fallback_template"] == [True, False, False]
-    assert base.decode(columns["input_ids"][0]) == f"{prompt} yes{base.eos_token}"
-    assert _said(base, columns) == f" yes{base.eos_token}"
+    assert base.decode(columns["input_ids"][0]) == f"{prompt}yes{base.eos_token}"
+    assert _said(base, columns) == f"yes{base.eos_token}"
     assert all(columns["loss_mask"][1][1:])
 
 
