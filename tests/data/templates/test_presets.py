@@ -197,7 +197,7 @@ def test_deepseek_calls_and_results(complete: Any) -> None:
 
 def test_every_preset_has_a_golden_text() -> None:
     assert set(GOLDEN) | set(NO_SYSTEM) == set(PRESETS)
-    assert len(PRESETS) == 28
+    assert len(PRESETS) == 29
 
 
 def test_thinking(complete: Any) -> None:
