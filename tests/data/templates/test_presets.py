@@ -63,6 +63,7 @@ GOLDEN = {
         "<s><|system|>\nS<|end|>\n<|user|>\nq1<|end|>\n<|assistant|>\n[a1<|end|>]\n"
         "<|user|>\nq2<|end|>\n<|assistant|>\n[a2<|end|>]\n</s>"
     ),
+    "plain": "<s>S\n\nUser: q1\n\nAssistant:\n[a1</s>]User: q2\n\nAssistant:\n[a2</s>]",
     "qwen2": CHATML,
     "qwen2_5": CHATML,
     "qwen2_5_1m": CHATML,
@@ -196,7 +197,7 @@ def test_deepseek_calls_and_results(complete: Any) -> None:
 
 def test_every_preset_has_a_golden_text() -> None:
     assert set(GOLDEN) | set(NO_SYSTEM) == set(PRESETS)
-    assert len(PRESETS) == 28
+    assert len(PRESETS) == 29
 
 
 def test_thinking(complete: Any) -> None:
