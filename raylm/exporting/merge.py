@@ -27,7 +27,7 @@ from raylm.models.files.weight_files import find_original_files
 from raylm.models.load import load_model_config
 from raylm.models.lora.apply import untie_adapted
 from raylm.models.lora.base_model import check_adapter_base, check_named_base, sample_base
-from raylm.models.lora.files import changes_base_weights
+from raylm.models.lora.files import MERGEABLE_TYPES, changes_base_weights
 from raylm.models.lora.load import attach_adapter, load_exact_weights, read_peft_config
 from raylm.models.tokenizer import load_tokenizer
 from raylm.runs.outputs import stage_output
@@ -37,9 +37,6 @@ from raylm.utils.display import ReadableResult
 
 if TYPE_CHECKING:
     from peft import PeftModel
-
-
-_MERGEABLE_TYPES = ("LORA", "ADALORA", "IA3", "LOHA", "LOKR", "TRAINABLE_TOKENS")
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,7 +86,7 @@ def _merge(location: str | Path, output: Path, base: str | None, dtype: str) -> 
     location = source.adapter or source.name
     adapter = fetch_adapter(location)
     peft_config = read_peft_config(adapter)
-    if peft_config.peft_type not in _MERGEABLE_TYPES:
+    if peft_config.peft_type not in MERGEABLE_TYPES:
         problem = f"is of type {peft_config.peft_type.value}, which raylm can't merge."
         raise ModelError(str(adapter), problem, "Use PEFT to run or merge it.")
     if getattr(peft_config, "layer_replication", None):

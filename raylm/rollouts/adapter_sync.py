@@ -132,10 +132,12 @@ def _describe_adapter(config: TrainConfig) -> tuple[dict[str, JsonValue], dict[s
 
     from raylm.models.load import build_meta_model
     from raylm.models.lora.apply import add_lora
+    from raylm.models.lora.load import continue_adapter
 
-    if config.lora.adapter:
-        return files.read_adapter(files.locate_adapter(config.lora.adapter), config.lora.adapter)
     base = build_meta_model(config.model)
-    model = add_lora(base, config.lora, seed=config.run.seed, vision_tower=config.training.vision_tower)
+    if config.lora.adapter:
+        model = continue_adapter(base, config.lora)
+    else:
+        model = add_lora(base, config.lora, seed=config.run.seed, vision_tower=config.training.vision_tower)
     tensors = get_peft_model_state_dict(model, save_embedding_layers=False)
     return model.active_peft_config.to_dict(), {name: tuple(tensor.shape) for name, tensor in tensors.items()}

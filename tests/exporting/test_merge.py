@@ -218,10 +218,10 @@ def test_a_pad_token_that_also_ends_turns_needs_its_embedding(tmp_path: Path) ->
         raylm.merge_adapter(tmp_path / "adapter", tmp_path / "out")
 
 
-@pytest.mark.parametrize("prefix", ["_orig_mod.", "language_model."])
-def test_tensors_that_match_no_module_are_refused(tmp_path: Path, tiny_model_dir: Path, prefix: str) -> None:
+def test_tensors_that_match_no_module_are_refused(tmp_path: Path, tiny_model_dir: Path) -> None:
     from safetensors.torch import load_file, save_file
 
+    prefix = "_orig_mod."
     _saved_by_peft(tmp_path / "adapter", tiny_model_dir)
     weights = tmp_path / "adapter" / "adapter_model.safetensors"
     tensors = load_file(weights)

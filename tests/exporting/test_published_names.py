@@ -118,7 +118,7 @@ def test_vllm_has_a_module_for_each_name(models: dict[str, Path], vllm: VllmProg
 @pytest.mark.parametrize("name", NAMES)
 def test_peft_loads_the_adapter_into_the_published_model(models: dict[str, Path], name: str) -> None:
     model = AutoModelForImageTextToText.from_pretrained(models[name])
-    load_peft_adapter(model, models[name] / "adapter", read_peft_config(models[name] / "adapter"))
+    load_peft_adapter(model, models[name] / "adapter", read_peft_config(models[name] / "adapter", model))
 
 
 @pytest.mark.parametrize("name", NAMES)

@@ -5,11 +5,13 @@ It needs a process of its own, with the variables of `make_engine_environment`.
 
 import os
 import secrets
+import weakref
 from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING
 
 from raylm.config.inference import InferenceConfig
@@ -23,7 +25,7 @@ from raylm.inference.backends.vllm_loop import EngineLoop, Submission
 from raylm.models.files.download import fetch_model
 from raylm.models.files.folder import resolve_model_folder
 from raylm.models.lora.base_model import check_adapter_base, sample_base
-from raylm.models.lora.files import check_adapter_folder, round_up_lora_rank
+from raylm.models.lora.files import check_adapter_folder, read_linear_shapes, round_up_lora_rank, translate_for_vllm
 
 if TYPE_CHECKING:
     from vllm import CompletionOutput, RequestOutput, TokensPrompt
@@ -141,9 +143,14 @@ def start_vllm(config: InferenceConfig) -> EngineLoop:
         use_gpu=use_gpu,
         options=make_model_options(config.source, options | config.engine),
     )
-    loop = EngineLoop(lambda: load().llm_engine, adapter)
-    if adapter:  # the plan can't check a Hub model that hasn't been downloaded
-        check_adapter_base(Path(adapter), sample_base(folder, config.revision), adapter)
+    if not adapter:
+        return EngineLoop(lambda: load().llm_engine)
+    scratch = TemporaryDirectory(prefix="raylm-adapter-")
+    translated = translate_for_vllm(Path(adapter), Path(scratch.name), read_linear_shapes(files))
+    loop = EngineLoop(lambda: load().llm_engine, str(translated))
+    weakref.finalize(loop, scratch.cleanup)  # vLLM only reads the adapter at the first request
+    # The plan can't check a Hub model that hasn't been downloaded.
+    check_adapter_base(Path(adapter), sample_base(folder, config.revision), adapter)
     return loop
 
 

@@ -11,7 +11,7 @@ import logging
 import math
 import re
 from collections.abc import Collection, Iterable, Mapping
-from contextlib import suppress
+from pathlib import Path
 from typing import Any, BinaryIO
 
 from raylm.cluster.ray_jobs import suggest_upload
@@ -19,6 +19,7 @@ from raylm.config.trainer import LoraConfig
 from raylm.errors import ModelError
 from raylm.models.files.download import open_model_uri
 from raylm.models.files.folder import read_config_json
+from raylm.models.lora.names import NON_TEXT, get_pattern_value, match_roots, rename, translate_adapter
 from raylm.models.sizes import has_experts
 from raylm.storage.files import LFS_POINTER, LFS_START, is_lfs_pointer
 from raylm.storage.filesystem import get_scheme
@@ -33,6 +34,7 @@ WEIGHTS_FILE = "adapter_model.safetensors"
 PICKLE_FILES = ("adapter_model.bin", "adapter_model.pt")
 SERVABLE_RANKS = (1, 8, 16, 32, 64, 128, 256, 320, 512)
 """Valid values of vLLM's `max_lora_rank`."""
+MERGEABLE_TYPES = ("LORA", "ADALORA", "IA3", "LOHA", "LOKR", "TRAINABLE_TOKENS")
 
 Shape = tuple[int, ...]
 
@@ -54,12 +56,10 @@ _FEATURES = {
     "use_qalora": "uses QALoRA",
 }
 
-_VISION = re.compile(r"\b(\w*(vision|audio|projector)\w*|visual|image_tower|connector)\.")
-"""Matches the names of modules outside the text decoder, which differ between versions of Transformers."""
 _TRAINABLE = ("use_dora", "modules_to_save", "trainable_token_indices")
 _TRAINABLE_PARAMETER = re.compile(r"(.*\.)?((gate_up|up|down)_proj|(gate|up|down)_proj\.weight)")
 """Matches the entries of `target_parameters` that raylm trains: experts, and the feed-forward layers next to them."""
-_UNMERGEABLE = ("lora_bias", "alora_invocation_tokens", "layer_replication")
+_UNMERGEABLE = ("alora_invocation_tokens", "layer_replication")
 
 
 def round_up_lora_rank(rank: int) -> int | None:
@@ -219,7 +219,7 @@ def _check_trainable(config: Mapping[str, Any], names: Iterable[str], where: str
     if base and not problem:
         problem = f"contains a base model weight ({base})"
     if problem:
-        raise ModelError(where, f"{problem}, which raylm does not train.", TRAIN_ON_MERGED)
+        raise ModelError(where, f"{problem}, which raylm does not train.", _advise_merging(config, TRAIN_ON_MERGED))
 
 
 def check_not_pickled(folder: AnyPath, where: str) -> None:
@@ -255,10 +255,14 @@ def check_servable(
     """
     _check_features(config, where)
     all_pairs = _pair_matrices(tensors, where)
-    pairs = {name: pair for name, pair in all_pairs.items() if not _VISION.search(name)} or all_pairs
+    pairs = {name: pair for name, pair in all_pairs.items() if not NON_TEXT.search(name)} or all_pairs
     if len(pairs) < len(all_pairs):  # text-only training with PEFT also adds them, and does not change them
         logger.warning("%s: vLLM ignores its vision tower weights. If it was trained on images, merge it.", where)
-    rank = max(_check_module(config, name, pair, where, linear) for name, pair in pairs.items())
+    roots = match_roots(pairs, linear or ())
+    rank = max(_check_rank(config, name, pair, where) for name, pair in pairs.items())
+    pairs = {rename(name, roots): pair for name, pair in pairs.items()}
+    for name, pair in pairs.items():
+        _check_module(config, name, pair, where, linear)
     if linear is None:
         logger.warning(
             "%s: its names and shapes are not checked, because the base model's linear modules are unknown, as for a "
@@ -275,6 +279,25 @@ def check_servable(
             f"Restart it with max_lora_rank={rank}, or merge the adapter.",
         )
     return rank
+
+
+def translate_for_vllm(source: Path, target: Path, linear: Collection[str] | None) -> Path:
+    """Returns a folder that has a servable adapter under the base model's names, since vLLM ignores other names.
+
+    Args:
+        target: Gets the translated files, if `source` has other names. It may be `source` itself.
+        linear: See `check_servable`.
+    """
+    config, shapes = read_adapter(source, str(source))
+    translation = translate_adapter(config, shapes, linear or ())
+    if not translation.roots:
+        return source
+    from safetensors.torch import load, save_file
+
+    tensors = load((source / WEIGHTS_FILE).read_bytes())  # not memory-mapped, since the file may be overwritten
+    save_file({new: tensors[old] for old, new in translation.tensors.items()}, target / WEIGHTS_FILE)
+    (target / CONFIG_FILE).write_text(json.dumps(config | translation.settings))
+    return target
 
 
 def warn_about_layers(adapted: Collection[str], linear: Iterable[str], where: str) -> None:
@@ -336,8 +359,16 @@ def read_linear_shapes(model: str, revision: str | None = None) -> dict[str, Sha
 
 def _check_features(config: Mapping[str, Any], where: str) -> None:
     if problem := _describe_extra_feature(config):
-        remedy = "It cannot be merged either: run it with PEFT." if any(map(config.get, _UNMERGEABLE)) else SERVE_MERGED
-        raise ModelError(where, f"{problem}, which vLLM does not serve.", remedy)
+        raise ModelError(where, f"{problem}, which vLLM does not serve.", _advise_merging(config, SERVE_MERGED))
+
+
+def _advise_merging(config: Mapping[str, Any], advice: str) -> str:
+    """Returns the advice to merge an adapter, as far as that can work."""
+    if config.get("peft_type") not in MERGEABLE_TYPES or any(map(config.get, _UNMERGEABLE)):
+        return "It cannot be merged either: run it with PEFT."
+    if config.get("lora_bias"):
+        return f"{advice} That only works if the base's layers have biases too. Otherwise, run it with PEFT."
+    return advice
 
 
 def _describe_extra_feature(config: Mapping[str, Any], *, ignored: tuple[str, ...] = ()) -> str:
@@ -371,14 +402,8 @@ def _pair_matrices(tensors: Mapping[str, Shape], where: str) -> dict[str, dict[s
     return pairs
 
 
-def _check_module(
-    config: Mapping[str, Any],
-    name: str,
-    pair: Mapping[str, Shape],
-    where: str,
-    linear: Mapping[str, Shape] | None,
-) -> int:
-    """Checks the two matrices of a module. Returns their rank."""
+def _check_rank(config: Mapping[str, Any], name: str, pair: Mapping[str, Shape], where: str) -> int:
+    """Returns the rank of a module's two matrices, which must agree with each other and with the configuration."""
     a_shape = pair["A"]
     b_shape = pair["B"]
     rank = _get_module_rank(config, name)
@@ -390,28 +415,27 @@ def _check_module(
             f"the matrices of {name} have ranks {a_shape[0]} and {b_shape[1]}, but {CONFIG_FILE} says {rank}.",
             _COPY,
         )
-    if linear is None and not name.endswith("lm_head"):
-        return rank
-    if linear is None or name not in linear:
-        raise ModelError(
-            where,
-            f"adapts {name}, which is not a linear module of the base, or is its output layer.",
-            f"Serve it with the model it was trained on ({config.get('base_model_name_or_path')}). {SERVE_MERGED}",
-        )
-    if linear[name] != (b_shape[0], a_shape[1]):
-        raise ModelError(
-            where,
-            f"is for a {name} of {b_shape[0]} x {a_shape[1]}, but the base has {linear[name][0]} x {linear[name][1]}.",
-            f"Serve it with the model it was trained on ({config.get('base_model_name_or_path')}).",
-        )
     return rank
 
 
+def _check_module(
+    config: Mapping[str, Any], name: str, pair: Mapping[str, Shape], where: str, linear: Mapping[str, Shape] | None
+) -> None:
+    """Raises ModelError if the base has no linear module that a pair of matrices fits."""
+    if name.endswith("lm_head"):
+        raise ModelError(where, f"adapts the output layer ({name}), which raylm only serves merged.", SERVE_MERGED)
+    if linear is None:
+        return
+    use_own_base = f"Serve it with the model it was trained on ({config.get('base_model_name_or_path')})."
+    if name not in linear:
+        remedy = f"{use_own_base} If this is that model: {SERVE_MERGED}"
+        raise ModelError(where, f"adapts {name}, which is not a linear module of the base.", remedy)
+    num_rows = pair["B"][0]
+    num_columns = pair["A"][1]
+    if linear[name] != (num_rows, num_columns):
+        problem = f"is for a {name} of {num_rows} x {num_columns}"
+        raise ModelError(where, f"{problem}, but the base has {linear[name][0]} x {linear[name][1]}.", use_own_base)
+
+
 def _get_module_rank(config: Mapping[str, Any], name: str) -> int | None:
-    """Returns the rank of a module by PEFT's rule: the first key of rank_pattern that matches the end of its name, else
-    `r`."""
-    for pattern, rank in (config.get("rank_pattern") or {}).items():
-        with suppress(re.error):
-            if re.match(rf"(.*\.)?({pattern})$", name):
-                return rank
-    return config.get("r")
+    return get_pattern_value(config.get("rank_pattern"), name, config.get("r"))

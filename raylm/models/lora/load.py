@@ -1,24 +1,29 @@
 """Loads adapters, saved by raylm or by plain PEFT, into their base model.
 
 PEFT ignores tensors whose names match no module, and initializes missing ones. An adapter with other names, for example
-from a compiled model, would then have no effect. So raylm raises an error for unused and for missing tensors.
+from a compiled model, would then have no effect. So raylm translates the names that it can (names.py), and raises an
+error for unused and for missing tensors.
 """
 
 import logging
+import re
 import warnings
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 import torch
 
+from raylm.config.shared import ModelConfig
 from raylm.config.trainer import LoraConfig
 from raylm.errors import ModelError, first_line
 from raylm.models.experts.lora import list_other_parameter_adapters, use_low_rank_products
 from raylm.models.files.download import fetch_adapter
-from raylm.models.files.folder import get_loaded_commit
+from raylm.models.files.folder import get_loaded_commit, resolve_model_folder
 from raylm.models.lora.apply import apply_peft_config, list_embedding_layers, list_unsaved_layers, saves_tied_layers
 from raylm.models.lora.base_model import check_adapter_base, sample_base
 from raylm.models.lora.files import CONFIG_FILE, TRAIN_ON_MERGED, read_adapter, warn_about_layers
+from raylm.models.lora.names import Translation, translate_adapter
 from raylm.models.tokenizer import load_tokenizer
 from raylm.models.vocabulary import NEW_TOKENS_KEY, get_new_token_ids
 
@@ -29,21 +34,32 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 
-def read_peft_config(folder: Path) -> "PeftConfig":
-    """Reads the PEFT configuration of an adapter folder. Raises ModelError if it or the safetensors file is missing."""
+def read_peft_config(folder: Path, model: "PreTrainedModel | None" = None) -> "PeftConfig":
+    """Reads the PEFT configuration of an adapter folder. Raises ModelError if it or the safetensors file is missing.
+
+    Args:
+        model: The base model, whose module names the result then has.
+    """
     from peft import PeftConfig
 
     read_adapter(folder, str(folder))
     try:
-        return PeftConfig.from_pretrained(str(folder))
+        peft_config = PeftConfig.from_pretrained(str(folder))
     except (ValueError, TypeError, KeyError) as error:
         raise ModelError(str(folder), f"{CONFIG_FILE} is not valid: {first_line(error)}") from None
+    if model is not None:
+        for key, value in _translate(folder, model).settings.items():
+            setattr(peft_config, key, set(value) if key == "target_modules" else value)
+    return peft_config
 
 
 def load_peft_adapter(
     model: "PreTrainedModel", folder: Path, peft_config: "PeftConfig", *, trainable: bool = False
 ) -> "PeftModel":
     """Loads an adapter into a model. On the meta device, checks only names and shapes.
+
+    Args:
+        peft_config: Result of `read_peft_config` for this model.
 
     Returns:
         The PEFT model.
@@ -61,16 +77,15 @@ def load_peft_adapter(
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")
             peft_model = apply_peft_config(model, peft_config)
-            loaded = peft_model.load_adapter(str(folder), "default", is_trainable=trainable, torch_device="cpu")
+            unused, missing = _load_weights(peft_model, folder, trainable=trainable)
     except (RuntimeError, ValueError, KeyError, TypeError) as error:
         problem = f"does not fit {name}: {' '.join(str(error).split())[:200]}"
         raise ModelError(str(folder), problem, "Use the base model it was trained on.") from None
-    if loaded.unexpected_keys:
-        unused = loaded.unexpected_keys
+    if unused:
         problem = f"does not fit {name}, which has no module for {len(unused)} of its tensors, such as {unused[0]}."
-        raise ModelError(str(folder), problem, "Use the base model it was trained on, or rename the tensors.")
-    if loaded.missing_keys:
-        raise ModelError(str(folder), f"lacks {loaded.missing_keys[0]}, which its {CONFIG_FILE} requires.")
+        raise ModelError(str(folder), problem, "Use the base model it was trained on.")
+    if missing:
+        raise ModelError(str(folder), f"lacks {missing[0]}, which its {CONFIG_FILE} requires.")
     use_low_rank_products(peft_model)
     modules = dict(peft_model.named_modules())
     tuned = [name for name, module in modules.items() if isinstance(module, BaseTunerLayer)]
@@ -91,7 +106,7 @@ def continue_adapter(model: "PreTrainedModel", config: LoraConfig) -> "PeftModel
     assert config.adapter is not None
     folder = fetch_adapter(config.adapter)
     check_adapter_base(folder, sample_base(model.name_or_path, get_loaded_commit(model.config)), config.adapter)
-    peft_config = read_peft_config(folder)
+    peft_config = read_peft_config(folder, model)
     is_reward_model = model.get_output_embeddings() is None
     is_reward_adapter = peft_config.task_type == "SEQ_CLS"
     if is_reward_model and not is_reward_adapter:
@@ -106,6 +121,10 @@ def continue_adapter(model: "PreTrainedModel", config: LoraConfig) -> "PeftModel
             "is an adapter for a reward model, but the run trains a language model.",
             "Set objective=reward, or use another adapter.",
         )
+    base_size = model.get_input_embeddings().weight.shape[0]
+    if sizes := set(_read_saved_vocab_sizes(model, folder).values()) - {base_size}:
+        problem = f"resizes the model's embedding from {base_size} to {max(sizes)} tokens, which training can't do."
+        raise ModelError(str(folder), problem, TRAIN_ON_MERGED)
     peft_config.lora_dropout = config.dropout
     new_token_ids = get_new_token_ids(model.config)
     saved = peft_config.modules_to_save or ()
@@ -130,6 +149,27 @@ def continue_adapter(model: "PreTrainedModel", config: LoraConfig) -> "PeftModel
     return peft_model
 
 
+def check_adapter_tokens(config: ModelConfig, adapter: str) -> None:
+    """Raises ModelError if an adapter has learned tokens that training, with the base's tokenizer, would split up.
+
+    Many embeddings have spare rows, as Qwen's do, so shapes alone don't tell.
+    """
+    folder = fetch_adapter(adapter)
+    settings, _ = read_adapter(folder, adapter)
+    has_embeddings = settings.get("modules_to_save") or settings.get("trainable_token_indices")
+    if not (has_embeddings and (folder / "tokenizer_config.json").is_file()):
+        return
+    load = partial(load_tokenizer, trust_remote_code=config.trust_remote_code)
+    known = load(resolve_model_folder(config.path, needs_weights=False), revision=config.revision).get_vocab()
+    tokenizer = load(str(folder))
+    added = tokenizer.get_vocab().keys() - known.keys()
+    if _has_dedicated_pad_token(tokenizer):
+        added.discard(tokenizer.pad_token)
+    if added:
+        problem = f"adds tokens that {config.path} lacks, such as {min(added)!r}, which training can't do."
+        raise ModelError(adapter, problem, TRAIN_ON_MERGED)
+
+
 def attach_adapter(model: "PreTrainedModel", folder: Path, tokenizer: "PreTrainedTokenizerBase | None") -> "PeftModel":
     """Loads an adapter into a base model that's already loaded.
 
@@ -140,18 +180,33 @@ def attach_adapter(model: "PreTrainedModel", folder: Path, tokenizer: "PreTraine
     Raises:
         ModelError: The adapter lacks the embeddings of new tokens, or belongs to another model.
     """
-    peft_config = read_peft_config(folder)
+    peft_config = read_peft_config(folder, model)
     _resize_for_adapter(model, folder, peft_config, tokenizer)
     return load_peft_adapter(model, folder, peft_config)
 
 
 def load_exact_weights(peft_model: "PeftModel", folder: Path) -> None:
     """Loads an adapter's weights in fp32. PEFT would round full modules, tokens and biases to the base's dtype."""
-    _, saved = read_adapter(folder, str(folder))
+    saved = set(_translate(folder, peft_model.get_base_model()).tensors.values())
     for name, weight in peft_model.named_parameters(remove_duplicate=False):
         if name in saved or ".modules_to_save." in name or ".trainable_tokens_" in name:
             weight.data = weight.data.float()
-    peft_model.load_adapter(str(folder), "default", torch_device="cpu")
+    _load_weights(peft_model, folder, trainable=False)
+
+
+def _translate(folder: Path, model: "PreTrainedModel") -> Translation:
+    return translate_adapter(*read_adapter(folder, str(folder)), dict(model.named_modules()))
+
+
+def _load_weights(peft_model: "PeftModel", folder: Path, *, trainable: bool) -> tuple[list[str], list[str]]:
+    """Loads an adapter's tensors. Returns the names of those that match no module, and of the missing ones."""
+    translation = _translate(folder, peft_model.get_base_model())
+    key_mapping = {rf"^{re.escape(old)}\.": f"{new}." for old, new in translation.roots.items()}
+    loaded = peft_model.load_adapter(
+        str(folder), "default", is_trainable=trainable, torch_device="cpu", key_mapping=key_mapping
+    )
+    unused = [name for name in loaded.unexpected_keys if name.replace(".default", "") not in translation.ignored]
+    return unused, loaded.missing_keys
 
 
 @torch.no_grad()
@@ -206,11 +261,13 @@ def _has_dedicated_pad_token(tokenizer: "PreTrainedTokenizerBase") -> bool:
 def _read_saved_vocab_sizes(model: "PreTrainedModel", folder: Path) -> dict[str, int]:
     """Returns the number of rows for each of `list_embedding_layers` whose full matrix is in an adapter."""
     _, shapes = read_adapter(folder, str(folder))
+    shapes = {new: shapes[old] for old, new in _translate(folder, model).tensors.items()}
     sizes = {}
     for layer in list_embedding_layers(model):
         weight = model.get_submodule(layer).weight
         tied = [name for name, module in model.named_modules() if getattr(module, "weight", None) is weight]
-        endings = (f"{layer}.weight", *(f"{name}.base_layer.weight" for name in tied))
+        wrapped = (f"{name}.{wrapper}base_layer.weight" for name in tied for wrapper in ("", "token_adapter."))
+        endings = (f"{layer}.weight", *wrapped)
         for key, shape in shapes.items():
             if key.endswith(endings):
                 sizes[layer] = shape[0]

@@ -27,7 +27,7 @@ from raylm.engines.vllm_engine import make_lora_request
 from raylm.engines.vllm_errors import is_engine_dead
 from raylm.errors import ModelError, ServingError, StorageError
 from raylm.models.lora.base_model import BaseSample
-from raylm.models.lora.files import WEIGHTS_FILE, Shape
+from raylm.models.lora.files import WEIGHTS_FILE, Shape, translate_for_vllm
 from raylm.serving.lora.store import AdapterStore
 from raylm.storage.filesystem import describe_io_error
 from raylm.utils.ttl_cache import TtlCache
@@ -96,6 +96,7 @@ class AdapterPool:
         self._engine = engine
         self._folder = folder
         self._max_adapters = max_adapters
+        self._linear = linear
         self._check = partial(store.check, linear=linear, max_rank=max_rank)
         self.list_names = TtlCache(self._read_names, store.cache_ttl_s)
         """Returns the names of all adapters, sorted. Raises ServingError if the storage does not respond."""
@@ -236,6 +237,7 @@ class AdapterPool:
         finally:
             if self._store.read_version(name) != version:
                 raise ServingError(f"adapter {name}", "its files are being written.", "Try again.")
+        translate_for_vllm(folder, folder, self._linear)
         self._on_load(name, folder)
         return rank
 

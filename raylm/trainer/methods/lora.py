@@ -9,6 +9,7 @@ from raylm.models.experts.lora import find_expert_adapters
 from raylm.models.experts.products import find_experts
 from raylm.models.load import build_meta_model
 from raylm.models.lora.apply import check_lora
+from raylm.models.lora.load import check_adapter_tokens
 from raylm.models.prepare import prepare_model
 from raylm.optim.registry import get_optimizer_spec
 from raylm.trainer.methods.base import Method
@@ -25,6 +26,8 @@ class Lora(Method):
         config = self.config
         model = build_meta_model(config.model, model_config, scores=config.objective.spec.scores)
         check_lora(model, config.lora, vision_tower=config.training.vision_tower)
+        if config.lora.adapter:
+            check_adapter_tokens(config.model, config.lora.adapter)
         if config.method.quantized:
             nf4.check_bitsandbytes()
             nf4.adopt_published_quantization(model, config.model)

@@ -133,9 +133,7 @@ def test_an_adapter_of_the_output_layer_is_refused(two_versions: Path, served_mo
     folder = shutil.copytree(two_versions / "v1", tmp_path / "head")
     add("base_model.model.lm_head.lora_A.weight", 4, 128)(folder)
     add("base_model.model.lm_head.lora_B.weight", 320, 4)(folder)
-    with pytest.raises(
-        ModelError, match="adapts lm_head, which is not a linear module of the base, or is its output layer"
-    ):
+    with pytest.raises(ModelError, match=r"adapts the output layer \(lm_head\).* Merge it"):
         check_adapter_folder(str(folder), str(served_model_dir))
 
 
