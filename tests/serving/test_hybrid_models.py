@@ -22,7 +22,7 @@ LINEAR = {"head_dim": 64, "linear_key_head_dim": 128, "linear_value_head_dim": 1
 MAMBA = {"mamba_n_heads": 4, "mamba_d_head": 32, "mamba_d_state": 16, "mamba_n_groups": 1, "mamba_chunk_size": 16}
 DENSE = {"num_local_experts": 0, "num_experts_per_tok": 0, "shared_intermediate_size": 128}
 FAMILIES = {
-    "lfm2": {"layer_types": ["conv", "full_attention"]},
+    "lfm2": {"layer_types": ["conv", "full_attention"], "conv_dim": 64, "block_dim": 64},  # as in published configs
     "granitemoehybrid": {"layer_types": ["mamba", "attention"], **MAMBA, **DENSE},
     "falcon_h1": {"mamba_d_ssm": 128, "head_dim": 32, **MAMBA},
     "qwen3_next": {"layer_types": ["linear_attention", "full_attention"], "mlp_only_layers": [0, 1], **LINEAR}
@@ -54,22 +54,29 @@ def _measure_error(server: Running, name: str, model: torch.nn.Module) -> float:
         logits = model(input_ids=torch.tensor([prompt + choice["token_ids"]]), use_cache=False).logits
         expected = logits[0, len(prompt) - 1 : -1].log_softmax(-1)[range(4), choice["token_ids"]]
         errors.append((torch.tensor(choice["logprobs"]["token_logprobs"]) - expected).abs())
+    print("ERRORS", errors)
     return torch.cat(errors).mean().item()
 
 
+@pytest.mark.parametrize("dtype", ["bfloat16", "float32"])
 @pytest.mark.parametrize("family", ["qwen3_5", *FAMILIES])
-def test_a_hybrid_model_and_its_peft_adapter_are_served(vllm: VllmPrograms, tmp_path: Path, family: str) -> None:
-    """Qwen 3.5's adapter comes from the text-only class, whose names vLLM would ignore."""
+def test_a_hybrid_model_and_its_peft_adapter_are_served(
+    vllm: VllmPrograms, tmp_path: Path, family: str, dtype: str
+) -> None:
+    """`auto` is float32 on CPUs without bf16, and for exports whose update bf16 would round away.
+
+    Qwen 3.5's adapter comes from the text-only class, whose names vLLM would ignore.
+    """
     if family == "qwen3_5" and not find_spec("torchvision"):
         pytest.skip("vLLM needs torchvision for it: install it as in docs/vision.md")
     torch.manual_seed(0)
     base = _build(family, tmp_path / "base")
     patterns = {"rank_pattern": {"^model.layers.1.self_attn.v_proj": 4}, "alpha_pattern": {"^model.*v_proj": 16}}
-    targets = ["q_proj", "v_proj", "up_proj", "in_proj_qkv", "in_proj_z"]
+    targets = ["q_proj", "v_proj", "in_proj", "in_proj_qkvz", "in_proj_qkv", "in_proj_z"]
     config = LoraConfig(target_modules=targets, init_lora_weights=False, **patterns)
     model = get_peft_model(AutoModelForCausalLM.from_pretrained(base, dtype="float32"), config).eval()
     model.save_pretrained(tmp_path / "tuned")
-    settings = [f"model={base}", "name=base", f"adapter={tmp_path / 'tuned'}", "kv_cache_gib=0.2"]
+    settings = [f"model={base}", "name=base", f"adapter={tmp_path / 'tuned'}", "kv_cache_gib=0.2", f"dtype={dtype}"]
     if family == "qwen3_5":
         settings.append("engine.language_model_only=true")  # the tiny model has no image processor
     with replica_process(vllm, settings, tmp_path, **ALL_INSTRUCTIONS) as server:

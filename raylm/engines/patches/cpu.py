@@ -1,4 +1,4 @@
-"""Six fixes for vLLM 0.32's CPU engine. Its workers import this module before they load the model.
+"""Five fixes for vLLM 0.32's CPU engine. Its workers import this module before they load the model.
 
 vLLM uses Intel's matrix unit (AMX) for bfloat16 if the CPU has it. Linux enables AMX only for a process that
 requests it; other processes die of an illegal instruction. oneDNN requests it for its first large matrix product, but
@@ -19,10 +19,6 @@ happen, but vLLM does not officially support disabling it.
 With AMX, vLLM multiplies 8-bit weights with a kernel for 16-bit inputs, even in an engine that computes in float32,
 which then does not start (vllm/model_executor/kernels/linear/scaled_mm/cpu.py, `CPUInt8ScaledMMLinearKernel`).
 
-Linear attention, as in Qwen 3.5, uses a convolution kernel that checks its input's strides. A single token counts as
-contiguous whatever its stride, so it keeps that of the wider projection it was cut from, and the engine dies of a step
-with a one-token prompt (vllm/model_executor/layers/mamba/ops/cpu/gdn_attention.py, `_causal_conv1d_fwd_cpu`).
-
 Remove a fix when vLLM passes its part of tests/engines/patches/test_cpu.py without it.
 """
 
@@ -31,6 +27,7 @@ from typing import TYPE_CHECKING, TypeVar
 
 import torch
 
+from raylm.engines.patches.cpu_linear_attention import patch_linear_attention
 from raylm.engines.versions import has_vllm_0_36
 from raylm.utils.device import warm_up_vector_math
 
@@ -109,23 +106,9 @@ def exclude_float32(fits_kernel: KernelCheck) -> KernelCheck:
     return fits_kernel_and_inputs
 
 
-def accept_single_token(convolve: Callable[..., Output]) -> Callable[..., Output]:
-    """Returns `causal_conv1d_fwd_cpu` with the strides that it expects of `x`, (channels, tokens)."""
-
-    def convolve_with_strides(x: torch.Tensor, *args: object, **options: object) -> Output:
-        if x.shape[-1] == 1:
-            x = x.mT.clone(memory_format=torch.contiguous_format).mT
-        return convolve(x, *args, **options)
-
-    return convolve_with_strides
-
-
 def _apply_patches() -> None:
-    from vllm import _custom_ops as ops
-
     enable_amx()
     warm_up_vector_math()
-    ops.causal_conv1d_fwd_cpu = accept_single_token(ops.causal_conv1d_fwd_cpu)
     if has_vllm_0_36():  # it no longer has the modules below
         return
     from vllm.model_executor.kernels.linear.scaled_mm import cpu as int8_kernels
@@ -137,6 +120,7 @@ def _apply_patches() -> None:
     rejection_sampler.apply_top_k_top_p = skip_empty_logits(rejection_sampler.apply_top_k_top_p)
     CPUModelRunner.sample_tokens = skip_discarded_draws(GPUModelRunner.sample_tokens)
     int8_kernels.check_cpu_sgl_kernel = exclude_float32(int8_kernels.check_cpu_sgl_kernel)
+    patch_linear_attention()
 
 
 _apply_patches()

@@ -210,6 +210,8 @@ def _read_rank_settings(config: Mapping[str, Any]) -> dict[str, Any]:
 
 def _check_trainable(config: Mapping[str, Any], names: Iterable[str], where: str) -> None:
     saved = [*(config.get("modules_to_save") or ()), *(config.get("modules_to_tie") or ())]
+    if saved and config.get("ensure_weight_tying"):  # PEFT then only lists the embedding
+        saved.append("lm_head")
     parts = ("lora_", "trainable_tokens", *saved)
     base = next((name for name in names if not any(part in name for part in parts)), None)
     ignored: tuple[str, ...] = _TRAINABLE

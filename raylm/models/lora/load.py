@@ -205,7 +205,10 @@ def _load_weights(peft_model: "PeftModel", folder: Path, *, trainable: bool) -> 
     loaded = peft_model.load_adapter(
         str(folder), "default", is_trainable=trainable, torch_device="cpu", key_mapping=key_mapping
     )
-    unused = [name for name in loaded.unexpected_keys if name.replace(".default", "") not in translation.ignored]
+    # After a resize, PEFT saves a trained embedding again under its internal name, and never loads that copy.
+    internal = {name.replace(".default", "") for name, _ in peft_model.named_parameters(remove_duplicate=False)}
+    harmless = translation.ignored | internal
+    unused = [name for name in loaded.unexpected_keys if name.replace(".default", "") not in harmless]
     return unused, loaded.missing_keys
 
 

@@ -27,7 +27,7 @@ class Translation:
     Attributes:
         roots: The start of a module's name in the adapter -> in the model, for those that differ.
         tensors: A tensor's name in the file -> in the model, for all tensors that the model needs.
-        ignored: The other tensors, under the model's names: spare copies, and those for a tower that it lacks.
+        ignored: The tensors for a vision or audio tower that the model lacks.
         settings: The entries of adapter_config.json to replace.
     """
 
@@ -52,14 +52,10 @@ def translate_adapter(config: Mapping[str, Any], tensors: Collection[str], modul
     ignored = set()
     for tensor, name in zip(tensors, names, strict=True):
         new_name = rename(name, roots)
-        is_for_absent_tower = roots and NON_TEXT.search(name) and _get_root(new_name) not in known_roots
-        # After a resize, PEFT saves a trained embedding twice, and never loads the copy under its internal name.
-        is_copy = ".modules_to_save." in tensor and tensor.replace(".modules_to_save.", ".") in tensors
-        new_tensor = tensor.removesuffix(name) + new_name
-        if is_for_absent_tower or is_copy:
-            ignored.add(new_tensor)
+        if roots and NON_TEXT.search(name) and _get_root(new_name) not in known_roots:
+            ignored.add(tensor)
         else:
-            needed[tensor] = new_tensor
+            needed[tensor] = tensor.removesuffix(name) + new_name
     return Translation(roots, needed, ignored, _translate_settings(config, names, modules, roots) if roots else {})
 
 
@@ -110,8 +106,13 @@ def _translate_settings(
         if patterns := config.get(key):
             values = {new: get_pattern_value(patterns, old, default) for old, new in adapted.items()}
             lost = {new: value for new, value in values.items() if value != get_pattern_value(patterns, new, default)}
-            settings[key] = lost | {pattern: value for pattern, value in patterns.items() if pattern not in lost}
+            stale = {one for one in patterns if _matches_any(one, adapted) and not _matches_any(one, values)}
+            settings[key] = lost | {one: value for one, value in patterns.items() if one not in {*stale, *lost}}
     return settings
+
+
+def _matches_any(pattern: str, modules: Iterable[str]) -> bool:
+    return any(get_pattern_value({pattern: True}, module) for module in modules)
 
 
 def _is_targeted(name: str, targets: str | Collection[str]) -> bool:

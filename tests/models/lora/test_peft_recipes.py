@@ -63,6 +63,7 @@ RECIPES = {
     "resized-saved": Recipe({"modules_to_save": BOTH}, UNTIED, adds_tokens=True),
     "resized-saved-tied": Recipe({"modules_to_save": BOTH}, adds_tokens=True),
     "resized-saved-kept-tied": Recipe({"modules_to_save": BOTH, "ensure_weight_tying": True}, adds_tokens=True),
+    "resized-saved-bf16": Recipe({"modules_to_save": BOTH}, adds_tokens=True, is_bf16=True),
     "resized-saved-head": Recipe({"modules_to_save": ["lm_head"]}, adds_tokens=True),
     "spare-rows-saved": Recipe({"modules_to_save": BOTH}, {**UNTIED, "vocab_size": 320}, adds_tokens=True),
     "tokens": Recipe({"trainable_token_indices": [5, 9]}, trains=True),
@@ -181,6 +182,8 @@ def _build_both_classes(family: str, folder: Path) -> tuple[Path, Path]:
     if family in COMPOSED:
         text, tower = COMPOSED[family]
         settings = {**SMALL, **FAMILIES[text].settings, "vocab_size": 320, "initializer_range": 0.1}
+        if family == "llama4":
+            settings["attention_chunk_size"] = 1024  # must hold a micro-batch
         text_config = copy.deepcopy({"model_type": text, **settings, "tie_word_embeddings": False})
         config = AutoConfig.for_model(family, text_config=text_config, vision_config=tower, tie_word_embeddings=False)
         whole = AutoModelForImageTextToText.from_config(config)
