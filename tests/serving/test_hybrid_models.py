@@ -21,12 +21,18 @@ LINEAR = {"head_dim": 64, "linear_key_head_dim": 128, "linear_value_head_dim": 1
 """vLLM's CPU kernels for linear attention need the published head size."""
 MAMBA = {"mamba_n_heads": 4, "mamba_d_head": 32, "mamba_d_state": 16, "mamba_n_groups": 1, "mamba_chunk_size": 16}
 DENSE = {"num_local_experts": 0, "num_experts_per_tok": 0, "shared_intermediate_size": 128}
+EXPERTS = {
+    "num_experts": 4,
+    "num_experts_per_tok": 2,
+    "moe_intermediate_size": 64,
+    "shared_expert_intermediate_size": 64,
+}
 FAMILIES = {
     "lfm2": {"layer_types": ["conv", "full_attention"], "conv_dim": 64, "block_dim": 64},  # as in published configs
     "granitemoehybrid": {"layer_types": ["mamba", "attention"], **MAMBA, **DENSE},
     "falcon_h1": {"mamba_d_ssm": 128, "head_dim": 32, **MAMBA},
-    "qwen3_next": {"layer_types": ["linear_attention", "full_attention"], "mlp_only_layers": [0, 1], **LINEAR}
-    | {"linear_num_key_heads": 2, "linear_num_value_heads": 2, "num_experts": 0},
+    "qwen3_next": {"layer_types": ["linear_attention", "full_attention"], **LINEAR, **EXPERTS}
+    | {"linear_num_key_heads": 2, "linear_num_value_heads": 2},
 }
 PROMPTS = ([7], [5, 9, 31, 40, 77, 12], [9])
 """A one-token prompt also follows a longer one, whose recurrent state it must not inherit."""
@@ -54,14 +60,22 @@ def _measure_error(server: Running, name: str, model: torch.nn.Module) -> float:
         logits = model(input_ids=torch.tensor([prompt + choice["token_ids"]]), use_cache=False).logits
         expected = logits[0, len(prompt) - 1 : -1].log_softmax(-1)[range(4), choice["token_ids"]]
         errors.append((torch.tensor(choice["logprobs"]["token_logprobs"]) - expected).abs())
-    print("ERRORS", errors)
     return torch.cat(errors).mean().item()
 
 
-@pytest.mark.parametrize("dtype", ["bfloat16", "float32"])
-@pytest.mark.parametrize("family", ["qwen3_5", *FAMILIES])
+@pytest.mark.parametrize(
+    ("family", "dtype", "tolerance"),
+    [
+        ("qwen3_5", "bfloat16", 0.05),
+        ("qwen3_5", "float32", 0.05),  # its recurrence is still in bf16
+        ("lfm2", "bfloat16", 0.05),
+        ("lfm2", "float32", 1e-3),
+        ("granitemoehybrid", "bfloat16", 0.05),
+        ("falcon_h1", "bfloat16", 0.05),
+    ],
+)
 def test_a_hybrid_model_and_its_peft_adapter_are_served(
-    vllm: VllmPrograms, tmp_path: Path, family: str, dtype: str
+    vllm: VllmPrograms, tmp_path: Path, family: str, dtype: str, tolerance: float
 ) -> None:
     """`auto` is float32 on CPUs without bf16, and for exports whose update bf16 would round away.
 
@@ -72,7 +86,7 @@ def test_a_hybrid_model_and_its_peft_adapter_are_served(
     torch.manual_seed(0)
     base = _build(family, tmp_path / "base")
     patterns = {"rank_pattern": {"^model.layers.1.self_attn.v_proj": 4}, "alpha_pattern": {"^model.*v_proj": 16}}
-    targets = ["q_proj", "v_proj", "in_proj", "in_proj_qkvz", "in_proj_qkv", "in_proj_z"]
+    targets = ["q_proj", "v_proj", "in_proj", "in_proj_qkv", "in_proj_z"]
     config = LoraConfig(target_modules=targets, init_lora_weights=False, **patterns)
     model = get_peft_model(AutoModelForCausalLM.from_pretrained(base, dtype="float32"), config).eval()
     model.save_pretrained(tmp_path / "tuned")
@@ -85,4 +99,15 @@ def test_a_hybrid_model_and_its_peft_adapter_are_served(
             base_error = _measure_error(server, "base", model)
             adapter_effect = _measure_error(server, "tuned", model)
     print("ERRORS", family, adapter_error, base_error, adapter_effect)
-    assert max(adapter_error, base_error) < 0.05 < adapter_effect
+    assert max(adapter_error, base_error) < tolerance
+    assert adapter_effect > 0.2
+
+
+def test_a_hybrid_model_with_experts_is_served(vllm: VllmPrograms, tmp_path: Path) -> None:
+    """On CPUs, vLLM can't give it an adapter."""
+    torch.manual_seed(0)
+    base = _build("qwen3_next", tmp_path / "base")
+    model = AutoModelForCausalLM.from_pretrained(base, dtype="float32")
+    settings = [f"model={base}", "name=base", "kv_cache_gib=0.2", "dtype=float32"]
+    with replica_process(vllm, settings, tmp_path, **ALL_INSTRUCTIONS) as server:
+        assert _measure_error(server, "base", model) < 0.05

@@ -1,4 +1,4 @@
-"""Five fixes for vLLM 0.32's CPU engine. Its workers import this module before they load the model.
+"""Six fixes for vLLM 0.32's CPU engine. Its workers import this module before they load the model.
 
 vLLM uses Intel's matrix unit (AMX) for bfloat16 if the CPU has it. Linux enables AMX only for a process that
 requests it; other processes die of an illegal instruction. oneDNN requests it for its first large matrix product, but
@@ -18,6 +18,10 @@ happen, but vLLM does not officially support disabling it.
 
 With AMX, vLLM multiplies 8-bit weights with a kernel for 16-bit inputs, even in an engine that computes in float32,
 which then does not start (vllm/model_executor/kernels/linear/scaled_mm/cpu.py, `CPUInt8ScaledMMLinearKernel`).
+
+The kernel for rotary embeddings assumes that a token's heads are in one row. LFM2 gives them a dimension of their own,
+so the wrong vectors are rotated, and the model answers poorly without an error (vllm/_custom_ops.py,
+`rotary_embedding`).
 
 Remove a fix when vLLM passes its part of tests/engines/patches/test_cpu.py without it.
 """
@@ -106,9 +110,31 @@ def exclude_float32(fits_kernel: KernelCheck) -> KernelCheck:
     return fits_kernel_and_inputs
 
 
+def flatten_heads(rotate: Callable[..., None]) -> Callable[..., None]:
+    """Returns an in-place `rotary_embedding` that also accepts queries and keys as (tokens, heads, head_size)."""
+
+    def rotate_rows(
+        positions: torch.Tensor, query: torch.Tensor, key: torch.Tensor | None, *args: object, **options: object
+    ) -> None:
+        if query.ndim != positions.ndim + 2:
+            rotate(positions, query, key, *args, **options)
+            return
+        query_rows = query.flatten(positions.ndim)
+        key_rows = None if key is None else key.flatten(positions.ndim)
+        rotate(positions, query_rows, key_rows, *args, **options)
+        for original, rows in ((query, query_rows), (key, key_rows)):
+            if original is not None and rows is not None:
+                original.copy_(rows.view_as(original))  # flattening a slice makes a copy
+
+    return rotate_rows
+
+
 def _apply_patches() -> None:
+    from vllm import _custom_ops as ops
+
     enable_amx()
     warm_up_vector_math()
+    ops.rotary_embedding = flatten_heads(ops.rotary_embedding)
     if has_vllm_0_36():  # it no longer has the modules below
         return
     from vllm.model_executor.kernels.linear.scaled_mm import cpu as int8_kernels

@@ -126,3 +126,28 @@ for apply in (rejection_sampler.apply_top_k_top_p, apply_top_k_top_p):
 def test_top_k_works_in_a_step_without_drafted_tokens(vllm: VllmPrograms, tmp_path: Path) -> None:
     """The last line shows that vLLM still needs the fix."""
     assert vllm.run(NO_DRAFTS, tmp_path).splitlines()[-3:] == ["[[-inf, 3.0, 2.0]]", "[]", "fails"]
+
+
+ROTARY = """
+import torch
+from vllm.platforms import current_platform
+current_platform.import_kernels()
+from vllm import _custom_ops as ops
+unpatched = ops.rotary_embedding
+import raylm.engines.patches.cpu
+heads, table = torch.randn(2, 4, 2, 32), torch.randn(4, 32)
+cos, sin = table[:, None].chunk(2, -1)
+first, second = heads.chunk(2, -1)
+expected = torch.cat([first * cos - second * sin, second * cos + first * sin], -1)
+def is_right(rotate, rotated):
+    rotate(torch.arange(4), *rotated, 32, table, True)
+    return torch.allclose(rotated, expected, atol=1e-5)
+sliced = torch.cat([heads, heads], -1)[..., :32]
+print(is_right(ops.rotary_embedding, heads.clone()), is_right(ops.rotary_embedding, sliced))
+print(is_right(unpatched, heads.clone()))
+"""
+
+
+def test_heads_with_their_own_dimension_are_rotated(vllm: VllmPrograms, tmp_path: Path) -> None:
+    """If the last line changes, drop `flatten_heads`."""
+    assert vllm.run(ROTARY, tmp_path).splitlines()[-2:] == ["True True", "False"]
