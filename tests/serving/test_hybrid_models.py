@@ -98,7 +98,6 @@ def test_a_hybrid_model_and_its_peft_adapter_are_served(
         with model.disable_adapter():
             base_error = _measure_error(server, "base", model)
             adapter_effect = _measure_error(server, "tuned", model)
-    print("ERRORS", family, adapter_error, base_error, adapter_effect)
     assert max(adapter_error, base_error) < tolerance
     assert adapter_effect > 0.2
 
