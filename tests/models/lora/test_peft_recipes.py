@@ -18,10 +18,12 @@ from raylm.models.lora.files import (
     SERVE_MERGED,
     TRAIN_ON_MERGED,
     check_adapter_folder,
+    read_adapter,
     read_linear_shapes,
     translate_for_vllm,
 )
 from raylm.models.tokenizer import load_tokenizer
+from raylm.rollouts.adapter_sync import _describe_adapter
 from raylm.training.resolve import make_paths_absolute, resolve, resolve_with_tokenizer
 from tests.support.families import CPU, FAMILIES, SMALL
 from tests.support.published_models import build_published
@@ -232,6 +234,9 @@ def test_an_adapter_fits_the_other_class(family: str, trained_on: str, settings:
     assert _compute_loss(continued, rows) == pytest.approx(exported, rel=1e-4)
     if settings != "saved":
         assert check_adapter_folder(str(adapter), str(base)) == 4
+        config = make_config(base, tmp_path / "online", "method=lora", f"lora.adapter={adapter}")
+        _, shapes = _describe_adapter(config)  # for rollouts
+        assert shapes == read_adapter(tmp_path / "run/adapter", "adapter")[1]
         translate_for_vllm(adapter, adapter, read_linear_shapes(str(base)))
         assert (
             _compute_loss(peft.PeftModel.from_pretrained(auto_class.from_pretrained(base), adapter), rows) == expected
