@@ -1,17 +1,20 @@
-"""Detects when an engine's dtype would round away the fine-tuning update (the change training made to the weights).
+"""Chooses the precision for inference, for every command and backend.
 
-An export can have a wider dtype than its base model, because bf16 would lose a small change
-(exporting/read_back.py). An engine that casts the weights back loses it too. So `auto` takes a wider type.
-A server on GPUs only gets a warning, because float32 doubles the memory of the weights and of the KV cache.
+`auto` avoids two kinds of precision: those that spoil the model (models/rounding.py), and those that round away the
+fine-tuning update, for which its export got a wider dtype (exporting/read_back.py). A model's record names both.
+
+Without a record, a model that's stored in bf16 is trusted to run in it. On a GPU, one that's stored in fp16 keeps that,
+which costs nothing. On a CPU, the alternative is fp32, so the model is measured first.
 """
 
 import logging
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from raylm.config.inference import InferenceConfig
-from raylm.models.files.export_record import MIN_KEPT_RATIO, find_record
-from raylm.models.files.folder import read_config_json, resolve_model_folder
+from raylm.errors import ModelError
+from raylm.models.files.export_record import MIN_KEPT_RATIO, ExportRecord, find_model_record, find_record
+from raylm.models.files.folder import has_score_head, read_config_json, resolve_model_folder
 from raylm.utils.formatting import format_percent
 
 if TYPE_CHECKING:
@@ -23,33 +26,59 @@ SHORT_NAMES = {"bfloat16": "bf16", "float16": "fp16", "float32": "fp32"}
 """vLLM dtype names -> `export.dtype` names."""
 
 
-def needs_more_than_bf16(model: str) -> bool:
-    """Returns whether running a model (folder or Hub ID) in bf16 would lose an update that its files preserve."""
-    return find_record(model).loses_change_in("bf16")
-
-
 def choose_inference_precision(
-    configs: Sequence[InferenceConfig], *, on_gpu: bool, has_bf16: bool, keep_update: bool = True
+    configs: Sequence[InferenceConfig],
+    *,
+    on_gpu: bool,
+    has_bf16: bool,
+    keep_update: bool = True,
+    may_measure: bool = True,
+    unfit: Collection[str] = (),
 ) -> str:
     """Returns bf16, fp16 or fp32: the models' `dtype`, or the fastest precision that suits them all, on any backend.
 
     Args:
-        keep_update: Whether to avoid precisions that round away a fine-tuning update. Otherwise, it's training's rule.
+        keep_update: Whether to avoid precisions that round away a fine-tuning update.
+        may_measure: Whether this machine may download and run a model that has no record.
+        unfit: More precisions to avoid.
     """
-    from raylm.models.precision import overflows_in_fp16
+    from raylm.models.precision import choose_precision, overflows_in_fp16
 
     if configs[-1].dtype != "auto":
         return SHORT_NAMES[configs[-1].dtype]
-    is_usable = {"bf16": has_bf16, "fp16": on_gpu, "fp32": True}
+    avoided = set(unfit)
     for config in configs:
-        folder = resolve_model_folder(config.model, needs_weights=False)
-        if overflows_in_fp16(describe_model_type(read_config_json(folder, config.revision))):
-            is_usable["fp16"] = False
-        record = find_record(folder, config.revision)
-        for precision in ("bf16", "fp16"):
-            if keep_update and record.loses_change_in(precision):
-                is_usable[precision] = False
-    return next(precision for precision in is_usable if is_usable[precision])
+        for record in _find_records(config):
+            avoided |= record.list_harmful_precisions(keep_update=keep_update)
+    if may_measure and has_bf16 and not on_gpu and "bf16" not in avoided:
+        avoided.update(*(find_unfit_precisions(config, may_measure=True) for config in configs))
+    config_jsons = list(map(_read_config, configs))
+    strictest = max(map(describe_model_type, config_jsons), key=overflows_in_fp16)
+    preferred = "fp16" if "float16" in map(_get_stored_dtype, config_jsons) else None
+    return choose_precision("auto", strictest, on_gpu=on_gpu, has_bf16=has_bf16, unfit=avoided, preferred=preferred)
+
+
+def find_unfit_precisions(config: InferenceConfig, *, may_measure: bool) -> tuple[str, ...]:
+    """Returns the precisions that are known to spoil a model, from its records or from a measurement on the CPU."""
+    recorded = [record.unfit_precisions for record in _find_records(config) if record.unfit_precisions is not None]
+    if recorded:
+        return tuple(precision for precisions in recorded for precision in precisions)
+    config_json = _read_config(config)
+    is_trusted = _get_stored_dtype(config_json) == "bfloat16" or config_json.get("quantization_config")
+    if is_trusted or not may_measure or has_score_head(config_json.get("architectures")):
+        return ()
+
+    from raylm.models.rounding import measure_model_files
+
+    try:
+        return measure_model_files(config.source) or ()
+    except ModelError:  # such as an embedding model, or one that only vLLM can load
+        return ()
+
+
+def describe_precision(precision: str, *, is_certain: bool) -> str:
+    """Describes a precision that was chosen before the engine's device was known, unless it `is_certain`."""
+    return precision if is_certain or precision == "fp32" else f"{precision}, where the device and the model allow it"
 
 
 def describe_model_type(config_json: Mapping[str, Any]) -> "PreTrainedConfig":
@@ -67,24 +96,35 @@ def has_4bit_weights(config_json: Mapping[str, Any]) -> bool:
     return quantization.get("format") == "pack-quantized" or quantization.get("quant_method") in ("awq", "gptq")
 
 
-def warn_if_change_is_lost(model: str, dtype: str, *, use_gpu: bool, revision: str | None = None) -> None:
-    """Warns if a model's files have lost the fine-tuning update, or if an engine will lose it by casting them.
+def warn_if_harmful(model: str, dtype: str, *, revision: str | None = None) -> None:
+    """Warns if a model's files have lost the fine-tuning update, or if the chosen `dtype` loses it or spoils the model.
 
     Args:
-        dtype: The user's setting, which can be `auto`.
+        dtype: `auto`, or a name in SHORT_NAMES.
     """
     record = find_record(model, revision)
     if record.kept_ratio is not None and record.kept_ratio < MIN_KEPT_RATIO:
         kept = format_percent(record.kept_ratio)
         message = "%s keeps only %s of the fine-tuning update. Export it again with export.dtype=auto."
         logger.warning(message, model, kept)
-    if dtype == "auto" and not use_gpu:
-        return
-    if dtype == "auto":  # vLLM keeps float16, and casts float32 to bfloat16
-        dtype = "float16" if read_config_json(model, revision).get("dtype") == "float16" else "bfloat16"
-    if not record.loses_change_in(SHORT_NAMES[dtype]):
-        return
-    remedy = "dtype=float32, which needs twice the memory" if record.loses_change_in("fp16") else "dtype=float16"
-    kept = format_percent(record.dtype_ratios[SHORT_NAMES[dtype]])
-    message = "%s: the engine casts the weights to %s, which keeps only %s of the fine-tuning update. Set %s."
-    logger.warning(message, model, dtype, kept, remedy)
+    precision = SHORT_NAMES.get(dtype, dtype)
+    if precision in (record.unfit_precisions or ()):
+        logger.warning("%s is too coarse for %s, and makes its answers worse. Set dtype=auto.", dtype, model)
+    elif record.loses_change_in(precision):
+        kept = format_percent(record.dtype_ratios[precision])
+        logger.warning("%s keeps only %s of the fine-tuning update in %s. Set dtype=auto.", dtype, kept, model)
+
+
+def _find_records(config: InferenceConfig) -> list[ExportRecord]:
+    """Returns the records of a model and of its adapter, if it has one."""
+    records = [find_model_record(config.source)]
+    return [*records, find_record(config.adapter)] if config.adapter else records
+
+
+def _read_config(config: InferenceConfig) -> dict[str, Any]:
+    return read_config_json(resolve_model_folder(config.model, needs_weights=False), config.revision)
+
+
+def _get_stored_dtype(config_json: Mapping[str, Any]) -> str | None:
+    parts = (config_json, config_json.get("text_config") or {})
+    return next((part[key] for part in parts for key in ("dtype", "torch_dtype") if part.get(key)), None)

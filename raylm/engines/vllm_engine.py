@@ -5,16 +5,18 @@ import logging
 import os
 import tempfile
 import uuid
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from raylm.config.engine import DTYPES
+from raylm.config.inference import InferenceConfig
 from raylm.config.shared import ModelConfig, RopeConfig
 from raylm.engines.defaults import prepare_engine
 from raylm.engines.footprint import BITSANDBYTES
 from raylm.engines.installation import explain_missing_vllm
-from raylm.engines.precision import describe_model_type, has_4bit_weights, needs_more_than_bf16
+from raylm.engines.precision import choose_inference_precision, has_4bit_weights
 from raylm.engines.tokenizer import make_tokenizer_options
 from raylm.engines.tool_parsers import find_tokenizer_folder
 from raylm.engines.vllm_errors import find_start_error
@@ -68,28 +70,41 @@ def make_cpu_environment(engine: Mapping[str, Any]) -> dict[str, str]:
     return environment
 
 
-def choose_engine_dtype(dtype: str, folder: str, *, on_gpu: bool, has_bf16: bool, quantize: str | None = None) -> str:
-    """Returns an engine's `dtype` by the rule of `choose_precision`. On GPUs, vLLM picks between the 16-bit types.
+def choose_engine_dtype(
+    dtype: str,
+    model: str,
+    options: Mapping[str, Any],
+    *,
+    on_gpu: bool,
+    has_bf16: bool,
+    adapter: str | None = None,
+    may_measure: bool = True,
+    unfit: Collection[str] = (),
+) -> str:
+    """Returns vLLM's `dtype` by the rule of `choose_inference_precision`, which describes the other arguments.
+
+    bf16 on a GPU stays `auto`, since vLLM prefers fp16 for some models, such as embedding models.
 
     Args:
-        quantize: vLLM's `quantization` argument, for weights that are quantized as they load.
+        model: Its folder or Hub ID.
+        options: The engine's arguments under vLLM's names.
 
     Raises:
         ConfigError: For 4-bit weights in float32. The engine would start, and die at the first request.
     """
-    config = read_config_json(folder)
-    is_4bit = has_4bit_weights(config) or quantize == BITSANDBYTES
+    revision = options.get("revision")
+    is_4bit = has_4bit_weights(read_config_json(model, revision)) or options.get("quantization") == BITSANDBYTES
     if is_4bit and dtype == "float32":
         raise ConfigError("dtype", "vLLM cannot run 4-bit weights in float32.", "Use dtype=auto.")
     if dtype != "auto":
         return dtype
-
-    from raylm.models.precision import choose_precision
-
-    has_bf16 = has_bf16 and (on_gpu or not needs_more_than_bf16(folder))
-    if choose_precision(dtype, describe_model_type(config), on_gpu=on_gpu, has_bf16=has_bf16) == "fp32" and not is_4bit:
-        return "float32"
-    return "auto" if on_gpu else "bfloat16"
+    config = InferenceConfig.model_construct(model=model, revision=revision, adapter=adapter)
+    precision = choose_inference_precision(
+        [config], on_gpu=on_gpu, has_bf16=has_bf16, may_measure=may_measure, unfit=unfit
+    )
+    if precision == "bf16" or (precision == "fp32" and is_4bit):
+        return "auto" if on_gpu else "bfloat16"
+    return DTYPES[precision]
 
 
 def has_engine_bf16(*, on_gpu: bool) -> bool:
@@ -265,7 +280,7 @@ def load_engine(
         if key not in known_keys:
             raise ConfigError(f"engine.{key}", "is not a vLLM engine argument.", suggest_name(key, known_keys))
     has_bf16 = has_engine_bf16(on_gpu=use_gpu)
-    dtype = choose_engine_dtype(dtype, files, on_gpu=use_gpu, has_bf16=has_bf16, quantize=options.get("quantization"))
+    dtype = choose_engine_dtype(dtype, folder, options, on_gpu=use_gpu, has_bf16=has_bf16)
     if not asynchronous and (dtype == "float16" or (dtype == "auto" and not has_bf16)):
         os.environ.setdefault("VLLM_RAISE_ON_LOGIT_NANS", "1")  # otherwise, vLLM samples arbitrary tokens
     engine_args: dict[str, Any] = {

@@ -16,7 +16,7 @@ from raylm.config.shared import ModelConfig
 from raylm.data.batching.micro_batches import MicroBatch
 from raylm.data.detection.resolve import SourceFile
 from raylm.data.tokenization.table import TokenSequence
-from raylm.engines.precision import choose_inference_precision
+from raylm.engines.precision import choose_inference_precision, find_unfit_precisions
 from raylm.errors import ModelError, explain_non_finite
 from raylm.evaluation.loglikelihood import Likelihood, LoglikelihoodScorer
 from raylm.inference.backends.codec import locate_tokenizer_files
@@ -68,9 +68,13 @@ class LocalScorer(LoglikelihoodScorer):
         if config.load_in_4bit is True:  # stays memory-mapped until it's quantized
             use = replace(use, kept_rows=lambda shape: slice(None))
 
+        unfit = find_unfit_precisions(config, may_measure=device.type == "cpu" and precision != "fp32")
+
         def place(model: "PreTrainedModel") -> FrozenModel:
             network = adapt_and_quantize(model, config, self._tokenizer, device, DTYPES[precision])
-            return freeze_model(network, precision)
+            frozen = freeze_model(network, precision)
+            frozen.module.unfit_precisions = unfit
+            return frozen
 
         with explain_full_gpu(config):
             module = load_checked(use, device, precision, place).module

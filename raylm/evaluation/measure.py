@@ -21,7 +21,7 @@ from raylm.evaluation.local_scorer import LocalScorer
 from raylm.evaluation.results import Results, RowResult
 from raylm.evaluation.tasks import Question, SourceRow
 from raylm.inference.backends.protocol import Completion, Refusal, Request
-from raylm.inference.launch import make_actor_options, open_engine
+from raylm.inference.launch import log_precision, make_actor_options, open_engine
 from raylm.inference.progress import show_rows
 from raylm.utils.keys import compute_key
 
@@ -120,6 +120,7 @@ class Measurement:
         config = self._config.for_model(planned)
         files = list_dataset_files(self._scores)
         needs_chat = has_chat_task(self._scores)
+        log_precision(self._plan)
         if self._plan.in_process:
             with closing(LocalScorer(config, files)) as scorer:
                 scorer.load(planned, needs_chat)

@@ -302,6 +302,7 @@ def _export_model(
         base = load_memory_mapped(config.model, target.parent, scores=config.objective.spec.scores)
     record = record_settings(config, meta.attempts[-1].aliases if meta.attempts else [])
     record = replace(record, run=run.path.name, started=read_start_time(run.path), step=meta.step, last_step=last_step)
+    record = replace(record, unfit_precisions=meta.unfit_precisions)
     trained = TrainedModel(
         unwrap_model(model),
         weights=partial(_iterate_trained_weights, config, model, state, progress),

@@ -8,7 +8,7 @@ from raylm.data.templates.resolve import (
     warn_about_unknown_variables,
 )
 from raylm.engines.lora_support import check_vllm_lora_support
-from raylm.engines.precision import warn_if_change_is_lost
+from raylm.engines.precision import warn_if_harmful
 from raylm.engines.speculative import make_speculation_options
 from raylm.engines.vllm_engine import (
     check_cpu_kernels,
@@ -41,7 +41,7 @@ def check_engine(config: InferenceConfig, *, generates: bool, is_here: bool) -> 
     folder = resolve_model_folder(config.model)
     if is_embedding_model(fetch_model(folder, config.revision, weights=False)):
         raise ModelError(config.model, "is an embedding model, which predicts no tokens.", "Use it with raylm serve.")
-    warn_if_change_is_lost(folder, config.dtype, use_gpu=bool(config.use_gpu), revision=config.revision)
+    warn_if_harmful(folder, config.dtype, revision=config.revision)
     if config.adapter:
         read_adapter(locate_adapter(config.adapter), config.adapter)
         check_adapter_base(locate_adapter(config.adapter), sample_base(folder, config.revision), config.adapter)

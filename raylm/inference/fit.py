@@ -11,11 +11,11 @@ from importlib.util import find_spec
 from typing import Any
 
 from raylm.cluster.hardware import Hardware
-from raylm.config.engine import count_engine_gpus
+from raylm.config.engine import DTYPES, count_engine_gpus
 from raylm.config.inference import InferenceConfig
 from raylm.engines.defaults import CUDA_BYTES
 from raylm.engines.installation import explain_missing_vllm
-from raylm.engines.precision import SHORT_NAMES, choose_inference_precision, has_4bit_weights
+from raylm.engines.precision import choose_inference_precision, has_4bit_weights
 from raylm.engines.tensor_parallel import has_own_layout, plan_split
 from raylm.errors import ModelError
 from raylm.models.files.export_record import find_record
@@ -190,9 +190,13 @@ def _set_precision(
 ) -> list[InferenceConfig]:
     last = configs[-1]
     precision = choose_inference_precision(
-        configs, on_gpu=bool(last.use_gpu), has_bf16=has_bf16 is not False, keep_update=keep_update
+        configs,
+        on_gpu=bool(last.use_gpu),
+        has_bf16=has_bf16 is not False,
+        keep_update=keep_update,
+        may_measure=has_bf16 is not None,
     )
-    dtype = next(name for name, short_name in SHORT_NAMES.items() if short_name == precision)
+    dtype = DTYPES[precision]
     if has_bf16 is None and precision == "bf16":  # each model's worker will make the same choice
         dtype = last.dtype
     return [config.replace({"dtype": dtype, "load_in_4bit": in_4bit}) for config in configs]

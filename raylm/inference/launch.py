@@ -13,6 +13,7 @@ from raylm.cluster.waiting import describe_wait, has_room
 from raylm.config.engine import count_engine_gpus
 from raylm.config.inference import InferenceConfig
 from raylm.config.score import ScoreConfig
+from raylm.engines.precision import SHORT_NAMES, describe_precision
 from raylm.engines.vllm_engine import make_engine_environment
 from raylm.errors import ModelError
 from raylm.inference.backends.protocol import Completion, Engine, Refusal, Reply, Request
@@ -61,10 +62,17 @@ def load_backend(config: InferenceConfig, *, key_setting: str = "api_key_env") -
 
 
 def log_loading(plan: EnginePlan) -> None:
-    """Logs which model is about to load, and on which backend."""
+    """Logs which model is about to load, in which precision, and on which backend."""
     if plan.model:
         reason = f", since {plan.backend_reason}" if plan.backend_reason else ""
         logger.info("loading %s with backend=%s%s", plan.model, plan.config.backend, reason)
+        log_precision(plan)
+
+
+def log_precision(plan: EnginePlan) -> None:
+    """Logs a planned model's precision. It's only `auto` if that means bf16 on the devices that support it."""
+    precision = SHORT_NAMES.get(plan.config.dtype)
+    logger.info("%s runs in %s", plan.model, describe_precision(precision or "bf16", is_certain=bool(precision)))
 
 
 def count_local_cpus(config: InferenceConfig | ScoreConfig) -> int:

@@ -1,6 +1,7 @@
 """Chooses the precision that a model computes in, and its weights' dtypes in memory: fp32 for trainable weights, and
 the stored dtype for most frozen ones."""
 
+from collections.abc import Collection
 from typing import TYPE_CHECKING
 
 import torch
@@ -20,7 +21,13 @@ Families in which only gradients overflow aren't listed, because loss scaling ha
 
 
 def choose_precision(
-    setting: str, model_config: "PreTrainedConfig", *, on_gpu: bool, has_bf16: bool, loss_scaling: bool = True
+    setting: str,
+    model_config: "PreTrainedConfig",
+    *,
+    on_gpu: bool,
+    has_bf16: bool,
+    unfit: Collection[str] = (),
+    preferred: str | None = None,
 ) -> str:
     """Returns bf16, fp16 or fp32.
 
@@ -29,20 +36,23 @@ def choose_precision(
     Args:
         setting: `auto`, or a precision, which is returned unchanged.
         has_bf16: Whether the device supports bf16 natively.
-        loss_scaling: False if the training strategy does not support it, which rules out fp16.
+        unfit: 16-bit precisions that `auto` must avoid.
+        preferred: A precision that `auto` tries first.
     """
     if setting != "auto":
         return setting
-    if has_bf16:
-        return "bf16"
-    return "fp16" if on_gpu and loss_scaling and not overflows_in_fp16(model_config) else "fp32"
+    is_possible = {"bf16": has_bf16, "fp16": on_gpu and not overflows_in_fp16(model_config), "fp32": True}
+    possible = [precision for precision in is_possible if is_possible[precision] and precision not in unfit]
+    return preferred if preferred in possible else possible[0]
 
 
-def resolve_precision(setting: str, model_config: "PreTrainedConfig", device: torch.device) -> str:
+def resolve_precision(
+    setting: str, model_config: "PreTrainedConfig", device: torch.device, unfit: Collection[str] = ()
+) -> str:
     """Returns `choose_precision` for one of this process's devices."""
     on_gpu = device.type == "cuda"
     has_bf16 = setting == "auto" and has_native_bf16(device)
-    return choose_precision(setting, model_config, on_gpu=on_gpu, has_bf16=has_bf16)
+    return choose_precision(setting, model_config, on_gpu=on_gpu, has_bf16=has_bf16, unfit=unfit)
 
 
 def overflows_in_fp16(model_config: "PreTrainedConfig") -> bool:

@@ -6,7 +6,7 @@ a strategy has placed them. The roles differ only in their `ModelUse`, so no rol
 """
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Protocol, TypeVar
 
@@ -17,6 +17,7 @@ from raylm.config.train import TrainConfig
 from raylm.data.tokenization.source import TokenizerSource
 from raylm.errors import ModelError, join_names
 from raylm.models.classes import check_decoder_only
+from raylm.models.files.export_record import find_model_record
 from raylm.models.files.folder import has_score_head, resolve_model_folder
 from raylm.models.files.generation_config import check_generation_config
 from raylm.models.files.weight_files import check_conversion
@@ -105,13 +106,23 @@ def check_classifier(use: ModelUse) -> "PretrainedConfig":
     return model_config
 
 
-def choose_training_precision(config: TrainConfig, *, on_gpu: bool, has_bf16: bool) -> str:
-    """Returns a run's precision. A teacher runs inside the policy's steps, so the precision has to suit both."""
+def choose_training_precision(
+    config: TrainConfig, *, on_gpu: bool, has_bf16: bool, unfit: Collection[str] | None = None, kept: str | None = None
+) -> str:
+    """Returns a run's precision. A teacher runs inside the policy's steps, so the precision has to suit both.
+
+    Args:
+        unfit: The precisions that were found to spoil the policy. Those in the models' records count too.
+        kept: What `auto` chose before the run was resumed. It stays if the device supports it.
+    """
     models = [config.model, make_teacher_use(config).config] if config.objective.teacher else [config.model]
     strictest = max(map(load_model_config, models), key=overflows_in_fp16)
+    avoided = set(unfit or ()).union(*(find_model_record(model).unfit_precisions or () for model in models))
+    avoided -= {kept, "fp32"}
+    if config.strategy == "deepspeed":  # it has no loss scaling
+        avoided.add("fp16")
     setting = config.training.precision
-    loss_scaling = config.strategy != "deepspeed"
-    return choose_precision(setting, strictest, on_gpu=on_gpu, has_bf16=has_bf16, loss_scaling=loss_scaling)
+    return choose_precision(setting, strictest, on_gpu=on_gpu, has_bf16=has_bf16, unfit=avoided, preferred=kept)
 
 
 def load_checked(

@@ -71,6 +71,8 @@ class LossModule(nn.Module):
         """Whether a batch may have several examples. `load_checked` sets it."""
         self.shares_prefixes = False
         """Whether batches may be prefix trees. `load_checked` sets it."""
+        self.unfit_precisions: tuple[str, ...] | None = None
+        """The precisions that spoil the model, if they're known (models/rounding.py). Whoever places it sets them."""
         self._neftune_alpha = neftune_alpha
         self._router_aux_loss_coef = router_aux_loss_coef
         look_up_in_fp32(unwrap_model(model))

@@ -9,7 +9,7 @@ import logging
 import math
 import re
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Self
@@ -20,7 +20,7 @@ from torch import Tensor, nn
 
 from raylm.data.batching.batch import collate
 from raylm.errors import KernelError, ModelError, explain_non_finite, first_line
-from raylm.models.attention.packed import WITH_PREFIXES
+from raylm.models.attention.packed import FLASH, VARLEN, WITH_PREFIXES
 from raylm.models.attention.state_space import find_mixers, has_kept_sequences_apart, is_prepared
 from raylm.models.attention.support import list_attention_fallbacks
 from raylm.models.attention.switch import get_attention, get_window, set_attention, use_attention, use_window
@@ -28,6 +28,7 @@ from raylm.models.classes import explain_not_decoder_only
 from raylm.models.experts.routers import ExpertChoices
 from raylm.models.remote_code import USE_BUILT_IN, uses_own_model_class
 from raylm.models.rope import depends_on_batch
+from raylm.models.rounding import compute_in
 from raylm.models.structure import LogitTransform, get_backbone, get_logit_transform, get_output_layer, unwrap_model
 from raylm.objectives.base import select_states
 from raylm.objectives.cross_entropy import compute_logits
@@ -105,8 +106,11 @@ class ModelProbe:
         self._use = use
         self._runs_own_code = uses_own_model_class(use.config)
         self._name = use.config.path
-        self._precision = precision
-        self._tolerance = PROBE_TOLERANCE[precision]
+        # In a precision that spoils the model, rounding looks like a fault. Flash kernels have no wider one.
+        is_flash = get_attention(self._model) in (VARLEN, *FLASH)
+        self._is_widened = precision in (module.unfit_precisions or ()) and not is_flash
+        self._precision = "fp32" if self._is_widened else precision
+        self._tolerance = PROBE_TOLERANCE[self._precision]
         self._device = device
         self._rng = np.random.default_rng(0)
         self._expert_choices = ExpertChoices()
@@ -163,10 +167,13 @@ class ModelProbe:
             return
         problem = f"{fault} with {attention.removeprefix('raylm_')} attention"
         fallback = self._find_fallback(test)
+        remedy = "Use another model."
+        if self._precision != "fp32":
+            remedy = f"If {self._precision} is too coarse for it, set {self._use.role.fp32_setting}."
         if fallback is None and packing:
-            raise PackingError(self._name, f"can't keep packed sequences apart: it {problem}.", "Use another model.")
+            raise PackingError(self._name, f"can't keep packed sequences apart: it {problem}.", remedy)
         if fallback is None:
-            raise ModelError(self._name, f"{problem}.", "Use another model.")
+            raise ModelError(self._name, f"{problem}.", remedy)
         setting = fallback.removeprefix("raylm_")
         if self._use.config.attention != "auto":
             raise ModelError(self._name, f"{problem}.", f"Set attention={setting}.")
@@ -269,12 +276,17 @@ class ModelProbe:
         try:
             with (
                 torch.no_grad(),
-                autocast(self._precision, self._device),
+                self._cast(),
                 self._module.reuse_experts(self._expert_choices),
             ):
                 yield
         finally:
             self._module.train(was_training)
+
+    def _cast(self) -> AbstractContextManager[None]:
+        if self._is_widened:
+            return compute_in(self._precision, self._model, self._device)
+        return autocast(self._precision, self._device)
 
     def _compute_packed(self, sequences: Sequence[np.ndarray], *, as_tree: bool = False) -> Tensor:
         """Returns every token's hidden state from one pass, (tokens, hidden_size)."""

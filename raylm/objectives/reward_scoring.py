@@ -14,6 +14,7 @@ from raylm.data.formats.parse import ParsedRow
 from raylm.data.problems import RowProblem
 from raylm.data.templates.resolve import AUTO, warn_about_unknown_variables
 from raylm.errors import explain_non_finite
+from raylm.models.files.export_record import find_model_record
 from raylm.models.load import load_classifier
 from raylm.models.precision import convert_weights, look_up_in_fp32, resolve_precision
 from raylm.models.remote_code import explain_code_failure, uses_own_model_class
@@ -51,7 +52,8 @@ class RewardModel:
         self._label_index = next((index for index, name in hf_config.id2label.items() if name == use.label), 0)
         self._pad_id = getattr(hf_config.get_text_config(), "pad_token_id", None)
         self._device = device
-        self._precision = resolve_precision(precision, hf_config, device)
+        harmful = find_model_record(use.config).list_harmful_precisions()
+        self._precision = resolve_precision(precision, hf_config, device, harmful)
         self._runs_own_code = uses_own_model_class(use.config)
         self._model = load_classifier(use.config, device).requires_grad_(False)
         convert_weights(self._model, self._precision)

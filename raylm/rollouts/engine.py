@@ -127,7 +127,13 @@ class RolloutRequest(NamedTuple):
 
 
 def start_engines(
-    config: TrainConfig, *, use_gpu: bool, gpu_fraction: float, send: Send, worker_gpus: Sequence[GpuAddress] = ()
+    config: TrainConfig,
+    *,
+    use_gpu: bool,
+    gpu_fraction: float,
+    send: Send,
+    worker_gpus: Sequence[GpuAddress] = (),
+    unfit_precisions: Sequence[str] = (),
 ) -> "list[ActorHandle]":
     """Starts the run's engines as Ray actors that exit with this process.
 
@@ -136,6 +142,7 @@ def start_engines(
         send: Gets their warnings.
         worker_gpus: The GPUs that they share with workers. Each engine is pinned to one and reserves nothing, because
             Ray could assign a fraction of any GPU, such as another engine's or another run's.
+        unfit_precisions: The precisions that spoil the model.
     """
     import ray
 
@@ -161,7 +168,7 @@ def start_engines(
     if config.rollout.num_engines != "auto":
         actors = actors[: config.rollout.num_engines]
     actors = actors or [actor] * config.rollout.min_engines
-    return [each.remote(config, gpu_fraction=fraction, send=send) for each in actors]
+    return [each.remote(config, gpu_fraction=fraction, send=send, unfit_precisions=unfit_precisions) for each in actors]
 
 
 class EnginePool:
@@ -233,7 +240,9 @@ class RolloutEngine:
         send: Gets its warnings.
     """
 
-    def __init__(self, config: TrainConfig, *, gpu_fraction: float | None, send: Send) -> None:
+    def __init__(
+        self, config: TrainConfig, *, gpu_fraction: float | None, send: Send, unfit_precisions: Sequence[str] = ()
+    ) -> None:
         from raylm.objectives.load import locate_tokenizer
 
         log_actor_to_events(send, "engine")
@@ -248,6 +257,7 @@ class RolloutEngine:
         self._can_sleep = bool(gpu_fraction and gpu_fraction < 1 and not self._rollout_config.max_staleness)
         self._is_sleeping = False
         self._gpu_fraction = gpu_fraction
+        self._unfit_precisions = unfit_precisions
         self._adapters: AdapterVersions | None = None
         self._runner = AgentRunner(self._rollout_config) if self._rollout_config.is_multi_turn else None
         self._server: AgentServer | None = None
@@ -317,7 +327,13 @@ class RolloutEngine:
         use_gpu = bool(self._gpu_fraction)
         custom = self._rollout_config.engine
         dtype = choose_engine_dtype(
-            custom.get("dtype", "auto"), folder, on_gpu=use_gpu, has_bf16=has_engine_bf16(on_gpu=use_gpu)
+            custom.get("dtype", "auto"),
+            folder,
+            {},
+            on_gpu=use_gpu,
+            has_bf16=has_engine_bf16(on_gpu=use_gpu),
+            may_measure=False,  # the workers have
+            unfit=self._unfit_precisions,
         )
         adapter = None
         if config.method.adapter and dtype not in ("float32", "float") and custom.get("enable_lora", True):

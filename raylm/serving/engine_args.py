@@ -100,7 +100,13 @@ def resolve_template(args: ModelArgs, folder: str) -> ModelArgs:
 
 
 def build_vllm_argv(
-    args: ModelArgs, folder: str, *, on_cpu: bool, native_bf16: bool, tokenizer: str | None = None
+    args: ModelArgs,
+    folder: str,
+    *,
+    on_cpu: bool,
+    native_bf16: bool,
+    tokenizer: str | None = None,
+    may_measure: bool = True,
 ) -> list[str]:
     """Returns the command-line arguments of `vllm serve`. Values in `engine` override our defaults.
 
@@ -109,6 +115,7 @@ def build_vllm_argv(
         on_cpu: Whether the replica runs on a CPU.
         native_bf16: Whether its device supports bf16 natively.
         tokenizer: Folder of the tokenizer, if it is not `folder`.
+        may_measure: See `choose_inference_precision`.
 
     Raises:
         ModelError: The draft model is incompatible with the target.
@@ -117,7 +124,13 @@ def build_vllm_argv(
     names = [get_served_name(args), *args.aliases]
     files = fetch_model(folder, args.engine.get("revision"), weights=False)
     dtype = choose_engine_dtype(
-        args.dtype, files, on_gpu=not on_cpu, has_bf16=native_bf16, quantize=args.engine.get("quantization")
+        args.dtype,
+        folder,
+        args.engine,
+        on_gpu=not on_cpu,
+        has_bf16=native_bf16,
+        adapter=args.adapter,
+        may_measure=may_measure,
     )
     settings: dict[str, Any] = {"model": folder, "served_model_name": names, "dtype": dtype}
     if args.max_model_len is not None:

@@ -25,7 +25,7 @@ from raylm.config.base import BaseConfig
 from raylm.config.engine import check_engine_keys, count_engine_gpus, make_engine_paths_absolute, spans_nodes
 from raylm.config.load import load_config
 from raylm.config.serving import ModelArgs, ServeArgs, ServeConfig
-from raylm.engines.precision import warn_if_change_is_lost
+from raylm.engines.precision import SHORT_NAMES, describe_precision, warn_if_harmful
 from raylm.engines.speculative import check_speculation_conflicts, make_draft_path_absolute, make_speculative_config
 from raylm.engines.tensor_parallel import Split, has_own_layout, plan_split
 from raylm.engines.tool_parsers import find_tokenizer_folder
@@ -292,11 +292,8 @@ def _plan_model(
     if would_start_ray(address):
         check_4bit_support(entry)
     check_quantization(entry.model, files, use_gpu=num_gpus > 0)
-    warn_if_change_is_lost(folder, entry.dtype, use_gpu=num_gpus > 0, revision=revision)
-    if entry.dtype != "auto":  # just validates; each replica picks the dtype for its own device
-        choose_engine_dtype(
-            entry.dtype, files, on_gpu=num_gpus > 0, has_bf16=True, quantize=entry.engine.get("quantization")
-        )
+    warn_if_harmful(folder, entry.dtype, revision=revision)
+    _log_precision(args, on_gpu=num_gpus > 0, is_here=would_start_ray(address))
     if num_gpus == 0 and (entry.adapter or entry.adapters):
         check_cpu_lora_support(folder, revision)
     check_speculation_conflicts(entry.speculation, entry.engine, use_gpu=num_gpus > 0)
@@ -315,6 +312,25 @@ def _plan_model(
     )
 
 
+def _predict_dtype(args: ModelArgs, *, on_gpu: bool, has_bf16: bool) -> str:
+    """Returns a replica's dtype on such a device, without reading the weights. Each replica chooses for itself."""
+    folder = resolve_model_folder(args.model)
+    return choose_engine_dtype(
+        args.dtype, folder, args.engine, on_gpu=on_gpu, has_bf16=has_bf16, adapter=args.adapter, may_measure=False
+    )
+
+
+def _log_precision(args: ModelArgs, *, on_gpu: bool, is_here: bool) -> None:
+    """Logs a model's precision. Raises ConfigError if vLLM can't run it in the user's `dtype`."""
+    import torch
+
+    from raylm.utils.dtypes import has_native_bf16
+
+    has_bf16 = on_gpu or not is_here or has_native_bf16(torch.device("cpu"))
+    precision = SHORT_NAMES.get(_predict_dtype(args, on_gpu=on_gpu, has_bf16=has_bf16), "bf16")
+    logger.info("%s runs in %s", get_served_name(args), describe_precision(precision, is_certain=args.dtype != "auto"))
+
+
 def _split_replica(
     model: PlannedModel, config: ServeConfig, running: Sequence[PlannedModel], *, waits: bool
 ) -> PlannedModel:
@@ -330,7 +346,8 @@ def _split_replica(
         hold_gpu_node(replica, config.start_timeout_s) if needs_node else nullcontext(),
     ):
         hardware = find_hardware(args.placement, use_gpu=True)
-    arguments = {**args.engine, "dtype": args.dtype, "max_model_len": args.max_model_len}
+    dtype = _predict_dtype(args, on_gpu=True, has_bf16=hardware.gpu is None or hardware.gpu.capability >= (8, 0))
+    arguments = {**args.engine, "dtype": dtype, "max_model_len": args.max_model_len}
     if args.speculation and args.speculation.model:
         arguments["speculative_config"] = {"model": resolve_model_folder(args.speculation.model)}
     predecessors = (
@@ -361,7 +378,9 @@ def _build_local_argv(model: PlannedModel) -> list[str]:
     folder = resolve_model_folder(args.model)
     native_bf16 = model.num_gpus > 0 or has_native_bf16(torch.device("cpu"))
     tokenizer = find_tokenizer_folder(folder, args.engine)
-    return build_vllm_argv(args, folder, on_cpu=model.num_gpus == 0, native_bf16=native_bf16, tokenizer=tokenizer)
+    return build_vllm_argv(
+        args, folder, on_cpu=model.num_gpus == 0, native_bf16=native_bf16, tokenizer=tokenizer, may_measure=False
+    )
 
 
 def _needs_gateway(config: ServeArgs, models: Sequence[ModelArgs], admission: AdmissionSettings) -> bool:

@@ -79,6 +79,7 @@ class WorkerData:
             gpu_fraction=job.resources.engine_gpu_share,
             send=run.send,
             worker_gpus=worker_gpus,
+            unfit_precisions=run.strategy.module.unfit_precisions or (),
         )
         return RolloutCollector(job.config, run.send, self.open_steps(run), engines, self.prompts)
 

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from raylm.config.shared import NumWorkers
 from raylm.config.train import TrainConfig
 from raylm.runs.attempts import Attempt
-from raylm.runs.checkpoints.layout import read_meta
+from raylm.runs.checkpoints.layout import CheckpointMeta, read_meta
 from raylm.runs.run_dir import RunDir
 from raylm.storage.remote_path import AnyPath, retry
 
@@ -103,6 +103,8 @@ class WorkerJob:
     """The attempts that produced `start_from`, followed by this attempt."""
     is_trial: bool = False
     """Whether the run is a sweep's trial (callbacks/trial.py)."""
+    unfit_precisions: tuple[str, ...] | None = None
+    """What earlier workers of this attempt returned in their `WorkerResult`."""
 
     @property
     def attempt_number(self) -> int:
@@ -123,9 +125,13 @@ class WorkerJob:
         planned = (*batches, config.data.max_seq_len, config.optimizer.learning_rate)
         assert "auto" not in planned, f"the job wasn't fully planned: {planned}"
 
+    def read_start(self) -> CheckpointMeta:
+        """Returns the description of `start_from`, or an empty one without a checkpoint."""
+        return retry(read_meta, self.start_from) if self.start_from else CheckpointMeta(0)
+
     def read_start_step(self) -> int:
         """Returns the step of `start_from`, or 0 without a checkpoint."""
-        return retry(read_meta, self.start_from).step if self.start_from else 0
+        return self.read_start().step
 
     def read_window_start(self) -> "WindowStart":
         """Returns where to start reading the data when resuming from `start_from`."""
@@ -157,3 +163,5 @@ class WorkerResult:
     """Ray's id of the worker's node. None without Ray."""
     saved_step: int = 0
     """The step of the last checkpoint that the workers wrote, or 0 if they wrote none."""
+    unfit_precisions: tuple[str, ...] = ()
+    """If the workers took no step because `auto`'s precision spoils the model: all the precisions that do."""

@@ -51,6 +51,7 @@ from raylm.trainer.loop import needs_checkpoint, train_loop
 from raylm.trainer.methods.base import load_method
 from raylm.trainer.model_files import fetch_models
 from raylm.trainer.overview import log_overview
+from raylm.trainer.precision import UnfitPrecision, check_precision, find_unfit_precisions
 from raylm.trainer.probe_key import make_probe_key
 from raylm.trainer.strategies.base import Strategy
 from raylm.trainer.strategies.build import build_strategy
@@ -75,7 +76,8 @@ def train_worker(
     host_share: float = 1.0,
     report: Report = lambda metrics, checkpoint: None,
 ) -> WorkerResult:
-    """Trains on this rank, and ends with a complete checkpoint, unless it's a trial that can't win its sweep.
+    """Trains on this rank, and ends with a complete checkpoint, unless it's a trial that can't win its sweep, or the
+    model needs another precision (precision.py).
 
     Args:
         channel: This rank's link to the outside.
@@ -90,8 +92,11 @@ def train_worker(
     if device.type == "cuda":
         avoid_fragmentation()
     channel.send(PhaseStart(Phase.LOADING_MODEL))
-    precision = choose_training_precision(config, on_gpu=device.type == "cuda", has_bf16=has_native_bf16(device))
-    start_step = job.read_start_step()
+    start = job.read_start()
+    unfit = job.unfit_precisions or start.unfit_precisions
+    precision = choose_training_precision(
+        config, on_gpu=device.type == "cuda", has_bf16=has_native_bf16(device), unfit=unfit, kept=start.auto_precision
+    )
     config = resolve_checkpointing(config, device)
     job = replace(job, config=config)
     log_overview(job, device, precision, launcher, rank=rank, world_size=world_size)
@@ -105,18 +110,24 @@ def train_worker(
         build = partial(build_optimizer, config=config.optimizer, head_dims=head_dims, tied_names=tied_names)
         strategy = build_strategy(config, module, build, device, precision=precision)
         channel.send(PhaseStart(Phase.CHECKING_MODEL))  # what `load_checked` does next
+        module.unfit_precisions = find_unfit_precisions(strategy, config, data.first_window) if unfit is None else unfit
+        check_precision(job, precision, module.unfit_precisions, rank=rank)
         return strategy
 
     experts_folder = choose_experts_folder(job, host_share, rank=rank, world_size=world_size)
     use = replace(make_policy_use(config), experts_folder=experts_folder)
-    strategy = load_checked(use, device, precision, place_model, probe_key=make_probe_key(job, use, device, precision))
+    probe_key = make_probe_key(job, use, device, precision)
+    try:
+        strategy = load_checked(use, device, precision, place_model, probe_key=probe_key)
+    except UnfitPrecision as found:
+        return WorkerResult(0, None, unfit_precisions=found.unfit)
     strategy.module.packs_sequences = strategy.is_true_on_all_ranks(strategy.module.packs_sequences)
     strategy.module.shares_prefixes = strategy.is_true_on_all_ranks(strategy.module.shares_prefixes)
     group_size = config.training.sequence_parallel_size
     if group_size > 1:
         strategy.sequence_group, _ = torch.distributed.new_subgroups(group_size=group_size)
     scaler = LossScaler() if precision == "fp16" else None
-    run = Run(job, strategy, precision, scaler, start_step, send=channel.send, read_metrics=channel.read_metrics)
+    run = Run(job, strategy, precision, scaler, start.step, send=channel.send, read_metrics=channel.read_metrics)
     steps: Iterable[Sequence[PackedBatch]] = itertools.repeat(())  # the Rollouts callback provides the micro-batches
     if not config.objective.is_online:
         steps = receive_steps(run, data.read_training(run))

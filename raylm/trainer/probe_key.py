@@ -6,7 +6,7 @@ import torch
 
 from raylm.config.base import flatten_settings
 from raylm.models.files.download import fetch_adapter
-from raylm.models.files.weight_files import resolve_weights_folder
+from raylm.models.files.weight_files import identify_files, resolve_weights_folder
 from raylm.models.remote_code import uses_own_model_class
 from raylm.objectives.roles import ModelUse
 from raylm.runs.changes import matches
@@ -38,11 +38,5 @@ def make_probe_key(job: WorkerJob, use: ModelUse, device: torch.device, precisio
     folders = [Path(resolve_weights_folder(use.config))]
     if config.lora.adapter:
         folders.append(fetch_adapter(config.lora.adapter))
-    files = [_identify_file(file) for folder in folders for file in sorted(folder.iterdir()) if file.is_file()]
+    files = list(map(identify_files, folders))
     return compute_key(settings, files, use.role, use.max_seq_len, use.packs_sequences, device, precision)
-
-
-def _identify_file(file: Path) -> tuple[str | int, ...]:
-    """Returns values that change whenever a file does. Hashing the weights would take longer than the probe."""
-    status = file.stat()
-    return str(file), status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns

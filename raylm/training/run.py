@@ -64,7 +64,7 @@ def run_training(loaded: LoadedConfig[TrainConfig], *, owns_process: bool = Fals
             open_run(resolve_with_tokenizer(resolved), start_time=start_time) as run,
             watch_run(run.dir.path),
         ):
-            from raylm.training.planning.layout import plan_layout  # imports PyTorch
+            from raylm.training.planning.layout import keep_precision, plan_layout  # imports PyTorch
 
             resources = find_resources(run.config)
             check_cluster(run.config, run.dir, resources)
@@ -77,7 +77,8 @@ def run_training(loaded: LoadedConfig[TrainConfig], *, owns_process: bool = Fals
 
             with _hold_checked_node(run, resources) as resources:
                 machines = find_machines(run.config, resources)
-                layout = plan_layout(run.config, data, machines, run.dir, resumes=bool(run.resume_point.step))
+                planned = keep_precision(run.config, machines, run.resume_point.checkpoint)
+                layout = plan_layout(planned, data, machines, run.dir, resumes=bool(run.resume_point.step))
             job = begin_attempt(run, data, layout, resources)  # the first change to an earlier run
             job = link_parents(run.resolved, job)
             if not job.start_from:
@@ -105,21 +106,30 @@ def has_other_processes(job: WorkerJob, data: PreparedData, *, in_process: bool)
 def launch(
     run: OpenRun, job: WorkerJob, data: PreparedData, machines: Machines, supervisor: Supervisor, *, in_process: bool
 ) -> WorkerResult:
-    """Runs `train_worker` (trainer/main.py) on Ray Train or in this process, and waits until it ends."""
-    from raylm.training.planning.layout import advise_when_out_of_memory  # imports PyTorch
+    """Runs `train_worker` (trainer/main.py) on Ray Train or in this process, and waits until it ends. If the
+    workers find that `auto`'s precision spoils the model, plans and starts them once more."""
+    from raylm.training.planning.layout import advise_when_out_of_memory, keep_precision, plan_wider_precision
     from raylm.training.planning.plain_settings import advise_before_first_step
 
     start_workers = train_in_process if in_process else _train_on_ray
-    fallback = find_fallback(run.config, job)
-    # A feeder streams the windows in a fixed order, which `datasets=` wouldn't keep.
-    with (
-        open_channel(supervisor, timeout_s=job.config.cluster.stuck_timeout_s) as channel,
-        advise_when_out_of_memory(run.config, fallback or job, data.workload, machines),
-        feed_workers(job, data, channel.send) as worker_data,
-        advise_before_first_step(run, job, data.workload, machines),
-    ):
-        train = partial(start_workers, data=worker_data, channel=channel)
-        return train_with_fallback(train, job, fallback, channel.send) if fallback else train(job)
+
+    def start(config: TrainConfig, job: WorkerJob) -> WorkerResult:
+        fallback = find_fallback(config, job)
+        # A feeder streams the windows in a fixed order, which `datasets=` wouldn't keep.
+        with (
+            open_channel(supervisor, timeout_s=job.config.cluster.stuck_timeout_s) as channel,
+            advise_when_out_of_memory(config, fallback or job, data.workload, machines),
+            feed_workers(job, data, channel.send) as worker_data,
+            advise_before_first_step(run, job, data.workload, machines),
+        ):
+            train = partial(start_workers, data=worker_data, channel=channel)
+            return train_with_fallback(train, job, fallback, channel.send) if fallback else train(job)
+
+    result = start(keep_precision(run.config, machines, job.start_from), job)
+    if not result.unfit_precisions:
+        return result
+    job = replace(job, unfit_precisions=result.unfit_precisions)
+    return start(*plan_wider_precision(run.config, job, data, machines))
 
 
 def _train_on_ray(job: WorkerJob, data: WorkerData, channel: Channel) -> WorkerResult:

@@ -195,12 +195,13 @@ class RunningTrial:
         import_model_code(config, owns_process=True)
         resolved = configs.check_trial(config, trial.settings)
         check_device(config, on_gpu=resources.use_gpu)
-        from raylm.training.planning.layout import plan_layout  # imports PyTorch
+        from raylm.training.planning.layout import keep_precision, plan_layout  # imports PyTorch
 
         with ExitStack() as stack:
             run = stack.enter_context(open_run(resolved, wait_s=_LOCK_TIMEOUT_S))
             self._data = data.load(trial.settings, resolved, run.dir.start, run.scratch)
-            layout = plan_layout(run.config, self._data, machines, run.dir)
+            planned = keep_precision(run.config, machines, run.resume_point.checkpoint)
+            layout = plan_layout(planned, self._data, machines, run.dir)
             layout = replace(layout, engine_gpu_share=resources.engine_gpu_share)  # the sweep has divided its GPUs
             configs.dir.check_ownership()  # or the trial would take its run back from a newer driver
             self._job = replace(

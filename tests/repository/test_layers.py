@@ -55,7 +55,7 @@ TRAINER_STAGES = [
     ("__init__", "supervisor", "first_collective", "model_files"),
     ("job", "channel"),
     ("host_memory", "probe_key", "strategies"),
-    ("step", "micro_batches"),
+    ("step", "micro_batches", "precision"),
     ("callbacks",),
     ("methods",),
     ("data", "loop", "overview"),

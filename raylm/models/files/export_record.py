@@ -18,6 +18,7 @@ from raylm.config.inference import InferenceConfig
 from raylm.config.shared import ModelConfig, RopeConfig
 from raylm.errors import ModelError
 from raylm.models.files.download import fetch_model
+from raylm.models.files.folder import resolve_model_folder
 from raylm.models.files.hub_snapshot import is_hub_id
 from raylm.models.template_defaults import (
     TemplateValue,
@@ -64,6 +65,8 @@ class ExportRecord:
     """Fraction of the fine-tuning update that these files keep, from 0 to 1. None if it is unknown."""
     dtype_ratios: dict[str, float] = field(default_factory=dict)
     """Fraction that remains if the weights are cast to `bf16` or `fp16`. 0 if the model can't run in that type."""
+    unfit_precisions: tuple[str, ...] | None = None
+    """The precisions that spoil the model's predictions (models/rounding.py). None if they weren't measured."""
     template: str = ""
     """`digest_template` of the chat template used in training."""
     has_template: bool = False
@@ -130,6 +133,11 @@ class ExportRecord:
         that the files keep."""
         return self.dtype_ratios.get(dtype, 1.0) < MIN_KEPT_RATIO <= (self.kept_ratio or 0.0)
 
+    def list_harmful_precisions(self, *, keep_update: bool = True) -> set[str]:
+        """Returns the precisions that spoil the model or, with `keep_update`, round its fine-tuning update away."""
+        lossy = filter(self.loses_change_in, self.dtype_ratios) if keep_update else ()
+        return {*(self.unfit_precisions or ()), *lossy} - {"fp32"}
+
 
 _RECORD = Stored("export record", ExportRecord)
 
@@ -144,6 +152,11 @@ def find_record(model: str | AnyPath, revision: str | None = None, *, where: str
     except ValueError:
         remedy = "Export it again, or delete that file and set rope, columns and template as in training."
         raise ModelError(where or str(model), f"has an invalid {RECORD_FILE}.", remedy) from None
+
+
+def find_model_record(config: ModelConfig) -> ExportRecord:
+    """Like `find_record`, for a model's settings."""
+    return find_record(resolve_model_folder(config.path, needs_weights=False), config.revision)
 
 
 def read_record(folder: AnyPath) -> ExportRecord | None:

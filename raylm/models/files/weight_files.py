@@ -162,6 +162,12 @@ def resolve_engine_folder(path: str, engine: Mapping[str, Any], *, is_draft: boo
     return resolve_local_model(path, config.revision)
 
 
+def identify_files(folder: str | Path) -> list[tuple[str | int, ...]]:
+    """Returns values that change whenever a folder's files do, for cache keys. Hashing weights would take too long."""
+    statuses = {str(file): file.stat() for file in sorted(Path(folder).iterdir()) if file.is_file()}
+    return [(name, one.st_ino, one.st_size, one.st_mtime_ns, one.st_ctime_ns) for name, one in statuses.items()]
+
+
 def find_weight_files(config: ModelConfig, *, download: bool) -> list[Path]:
     """Returns the files from which Transformers reads the weights: see `find_original_files`. If the model
     `is_converted`, they are the converted ones, and the originals are converted if this machine has them."""

@@ -58,6 +58,8 @@ class CheckpointMeta:
         window_start: Where the next step's data begins, or an earlier window (`WindowStart`).
         epoch: Number of complete epochs. It tells whether a run of estimated length has steps left.
         new_names: A tensor's name in the files -> its name today, if it was renamed (stored/changes.py).
+        auto_precision: What `training.precision=auto` chose. None if the user chose.
+        unfit_precisions: See `ExportRecord`.
     """
 
     step: int
@@ -72,6 +74,8 @@ class CheckpointMeta:
     window_start: Sequence[int] = ()
     epoch: int = 0
     new_names: dict[str, str] = field(default_factory=dict)
+    auto_precision: str | None = None
+    unfit_precisions: tuple[str, ...] | None = None
 
 
 _META = Stored("checkpoint", CheckpointMeta)

@@ -132,6 +132,8 @@ class Checkpoints(Callback):
             attempts=run.job.attempts,
             window_start=self._data.find_window_start(run),
             epoch=self._data.count_epochs(run),
+            auto_precision=run.precision if run.config.training.precision == "auto" else None,
+            unfit_precisions=run.strategy.module.unfit_precisions,
         )
         in_background = run.config.checkpoint.asynchronous and not run.is_over and self._can_copy(run, ranges.values())
         self._writer.save(ranges, meta, copy=in_background)

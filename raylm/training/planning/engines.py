@@ -7,6 +7,8 @@ from raylm.config.train import TrainConfig
 from raylm.engines.defaults import CUDA_BYTES, ROLLOUT_GPU_SHARE
 from raylm.engines.footprint import estimate_footprint
 from raylm.engines.tensor_parallel import ACTIVATION_SHARE, EngineNeeds
+from raylm.engines.vllm_engine import choose_engine_dtype
+from raylm.models.files.folder import resolve_model_folder
 from raylm.objectives.module import LossModule
 from raylm.training.planning.hardware import Machines
 from raylm.training.planning.memory import Memory
@@ -49,7 +51,10 @@ def estimate_engine_memory(config: TrainConfig, module: LossModule, machines: Ma
     """Estimates the memory that a run's rollout engines need. `module` doesn't need its weights loaded."""
     if not (config.rollout and machines.engine_gpu_bytes):
         return EngineMemory()
-    arguments = {**config.rollout.engine, "max_model_len": config.max_seq_len}
+    folder = resolve_model_folder(config.model.path, needs_weights=False)
+    setting = config.rollout.engine.get("dtype", "auto")
+    dtype = choose_engine_dtype(setting, folder, {"revision": config.model.revision}, on_gpu=True, has_bf16=True)
+    arguments = {**config.rollout.engine, "dtype": dtype, "max_model_len": config.max_seq_len}
     unquantized = module.model.config.to_dict() | {"dtype": "bfloat16", "quantization_config": {}}
     model = estimate_footprint(unquantized, 2 * sum(weight.numel() for weight in module.parameters()), arguments)
     needs = EngineNeeds((model,), machines.engine_gpu_share * ROLLOUT_GPU_SHARE).apply_limits(arguments)

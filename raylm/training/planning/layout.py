@@ -8,13 +8,16 @@ import logging
 import math
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from dataclasses import replace
 from functools import partial
 
 from raylm.config.train import TrainConfig
 from raylm.errors import DoesNotFitError, HostMemoryError, OutOfMemoryError, RaylmError, first_line
 from raylm.models.structure import unwrap_model
 from raylm.runs.changes import MAY_CHANGE, matches
+from raylm.runs.checkpoints.layout import read_meta
 from raylm.runs.run_dir import RunDir
+from raylm.storage.remote_path import AnyPath
 from raylm.trainer.job import Layout, WorkerJob
 from raylm.trainer.micro_batches import estimate_packing, find_obstacle, make_packing_options
 from raylm.training.checks.disk import find_disk_shortage
@@ -27,7 +30,7 @@ from raylm.training.planning.duration import estimate_min_seconds
 from raylm.training.planning.hardware import Machines
 from raylm.training.planning.memory import FP32, estimate_file_bytes
 from raylm.training.planning.network import warn_about_network
-from raylm.training.planning.search import LayoutEstimate, search_layouts
+from raylm.training.planning.search import LayoutEstimate, predict_precision, search_layouts
 from raylm.utils.display import warn_once
 from raylm.utils.formatting import format_count, format_gib, format_labeled
 
@@ -51,6 +54,45 @@ def plan_layout(
         return Layout(config.cluster.num_workers, config.training.strategy, num_tokens, machines.engine_gpu_share)
     _check_disks(estimate, data, run)
     return estimate.layout
+
+
+def keep_precision(config: TrainConfig, machines: Machines, checkpoint: AnyPath | None) -> TrainConfig:
+    """Returns the settings to plan a run with: those with the precision in which `auto` continues a checkpoint."""
+    if not (checkpoint and machines.has_known_size):
+        return config
+    meta = read_meta(checkpoint)
+    precision = predict_precision(config, machines, unfit=meta.unfit_precisions, kept=meta.auto_precision)
+    is_usual = precision == predict_precision(config, machines)
+    return config if is_usual else config.replace({"training.precision": precision})
+
+
+def plan_wider_precision(
+    config: TrainConfig, job: WorkerJob, data: PreparedData, machines: Machines
+) -> tuple[TrainConfig, WorkerJob]:
+    """Plans a job again, now that its `unfit_precisions` are known. Returns the settings that it was planned with, and
+    the new job.
+
+    Raises:
+        DoesNotFitError: The run doesn't fit in a precision that suits the model.
+    """
+    unfit = " and ".join(job.unfit_precisions or ())
+    precision = predict_precision(config, machines, unfit=job.unfit_precisions)
+    config = config.replace({"training.precision": precision})
+    logger.info("starting again in %s, since %s would spoil this model", precision, unfit)
+    try:
+        layout = plan_layout(config, data, machines, job.run_dir)
+    except DoesNotFitError as error:
+        problem = f"needs {precision}, since {unfit} would spoil it, but {error.problem}"
+        refusal = DoesNotFitError(error.where, problem, f"{error.remedy} To accept a worse model, set precision=bf16.")
+        refusal.overrides = error.overrides
+        with record_failure(job.run_dir):
+            raise refusal from None
+    checkpointing = {"training.gradient_checkpointing": config.training.gradient_checkpointing}
+    planned = layout.apply(job.config.replace(checkpointing))
+    resources = job.resources
+    if not planned.cluster.is_elastic:
+        resources = replace(resources, num_workers=planned.cluster.max_workers)
+    return config, replace(job, config=planned, resources=resources)
 
 
 def check_memory(

@@ -5,7 +5,7 @@ shapes, but not its weights. `raylm train`, `raylm plan`, sweeps and the web UI 
 """
 
 from bisect import bisect_left
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 from functools import cache, partial
 from itertools import accumulate
@@ -188,6 +188,14 @@ def _choose_among(search: "_Search", tiers: Sequence[Sequence[int]], *, traces: 
     return min(tight, key=lambda candidate: (candidate.is_impossible, candidate.peak_bytes))
 
 
+def predict_precision(
+    config: TrainConfig, machines: Machines, *, unfit: Collection[str] | None = None, kept: str | None = None
+) -> str:
+    """Returns what `choose_training_precision` will return on these machines."""
+    has_bf16 = machines.gpu.capability >= _BF16_CAPABILITY if machines.gpu else has_native_bf16(_CPU)
+    return choose_training_precision(config, on_gpu=machines.use_gpu, has_bf16=has_bf16, unfit=unfit, kept=kept)
+
+
 class _Search:
     """Lists a run's options, and estimates their memory."""
 
@@ -197,8 +205,7 @@ class _Search:
         self._workload = workload
         self._machines = machines
         self._model_config = load_model_config(config.model)
-        has_bf16 = machines.gpu.capability >= _BF16_CAPABILITY if machines.gpu else has_native_bf16(_CPU)
-        precision = choose_training_precision(config, on_gpu=machines.use_gpu, has_bf16=has_bf16)
+        precision = predict_precision(config, machines)
         self._planned = resolve_checkpointing(self._config, torch.device("cuda") if machines.use_gpu else _CPU)
         self._estimator = load_estimator(self._planned, precision)
         self._engine = estimate_engine_memory(config, self._estimator.module, machines)
