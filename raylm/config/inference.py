@@ -88,7 +88,8 @@ class InferenceConfig(ActorPlacementConfig):
     """What generates the text. `auto` uses Transformers for small jobs, since it starts faster, and vLLM for large jobs
     and for models or settings that need it."""
     dtype: EngineDtype = "auto"
-    """Data type to compute in. `auto` uses 16 bits where they're fast and keep the fine-tuning update."""
+    """Data type to compute in. `auto` uses 16 bits where they're fast, suit the model and keep its fine-tuning
+    update (docs/exports.md#inference-precision)."""
     load_in_4bit: bool | Literal["auto"] = "auto"
     """Quantize the weights while loading them, as QLoRA does. `auto` does so for a QLoRA run that fits no other way."""
     max_model_len: Annotated[int, Field(ge=8)] | None = None

@@ -97,9 +97,8 @@ class ModelArgs(ActorPlacementConfig):
     """Chat template, which also sets the tokens that end a reply: a preset, a YAML file or one line, as in
     `data.template`. `auto` keeps the model's own. For a Jinja file, set `engine.chat_template` instead."""
     dtype: EngineDtype = "auto"
-    """The engine's data type. `auto` uses 16 bits on a GPU, or float32 where `training.precision` would be fp32. On a
-    CPU, it uses bfloat16 if that's natively supported (AMX, AVX512-BF16) and preserves the fine-tuning updates, and
-    float32 otherwise."""
+    """The engine's data type. `auto` uses 16 bits where they're fast, suit the model and keep its fine-tuning update
+    (docs/exports.md#inference-precision)."""
     kv_cache_gib: float = Field(default=1.0, gt=0)
     """KV cache size per replica in GiB, on machines without a GPU. On a GPU, set `engine.gpu_memory_utilization`."""
     num_replicas: Count | Bounds = 1

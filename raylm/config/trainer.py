@@ -94,8 +94,9 @@ class TrainerConfig(BaseConfig):
     `cluster.num_workers`. Requires `model.attention=segments`."""
     precision: Precision = "auto"
     """`bf16`: autocast over fp32 master weights. `fp16`: the same with dynamic loss scaling, on GPUs. `auto`: bf16 if
-    the device supports it natively (GPUs since 2020, CPUs with AMX or AVX512-BF16); otherwise fp16 on GPUs (fp32
-    with `deepspeed`, or for models that overflow in fp16, such as Gemma 3) and fp32 on CPUs."""
+    the device supports it natively (GPUs since 2020, CPUs with AMX or AVX512-BF16) and it suits the model
+    (docs/training.md#precision); otherwise fp16 on GPUs (fp32 with `deepspeed`, or for models that overflow in fp16,
+    such as Gemma 3) and fp32 on CPUs."""
     gradient_checkpointing: bool | Annotated[int, Field(ge=1)] | Literal["auto", "offload"] = "auto"
     """Save memory by recomputing activations in the backward pass, which takes 25% to 40% longer. A number n
     checkpoints every nth decoder block, starting with the first. `offload` also moves block inputs to host memory.

@@ -76,11 +76,6 @@ def find_unfit_precisions(config: InferenceConfig, *, may_measure: bool) -> tupl
         return ()
 
 
-def describe_precision(precision: str, *, is_certain: bool) -> str:
-    """Describes a precision that was chosen before the engine's device was known, unless it `is_certain`."""
-    return precision if is_certain or precision == "fp32" else f"{precision}, where the device and the model allow it"
-
-
 def describe_model_type(config_json: Mapping[str, Any]) -> "PreTrainedConfig":
     """Returns a config with only the model's type, which also works for models that only vLLM can load."""
     from transformers import PreTrainedConfig

@@ -13,7 +13,7 @@ from raylm.cluster.waiting import describe_wait, has_room
 from raylm.config.engine import count_engine_gpus
 from raylm.config.inference import InferenceConfig
 from raylm.config.score import ScoreConfig
-from raylm.engines.precision import SHORT_NAMES, describe_precision
+from raylm.engines.precision import SHORT_NAMES
 from raylm.engines.vllm_engine import make_engine_environment
 from raylm.errors import ModelError
 from raylm.inference.backends.protocol import Completion, Engine, Refusal, Reply, Request
@@ -70,9 +70,9 @@ def log_loading(plan: EnginePlan) -> None:
 
 
 def log_precision(plan: EnginePlan) -> None:
-    """Logs a planned model's precision. It's only `auto` if that means bf16 on the devices that support it."""
-    precision = SHORT_NAMES.get(plan.config.dtype)
-    logger.info("%s runs in %s", plan.model, describe_precision(precision or "bf16", is_certain=bool(precision)))
+    """Logs a planned model's precision. It's only `auto` if the hardware is unknown."""
+    precision = SHORT_NAMES.get(plan.config.dtype, "bf16 where the device and the model allow it")
+    logger.info("%s runs in %s", plan.model, precision)
 
 
 def count_local_cpus(config: InferenceConfig | ScoreConfig) -> int:

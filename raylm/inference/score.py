@@ -4,6 +4,7 @@ The models run in Ray Data actors. Each scored batch is appended to a log, so a 
 (result_log.py).
 """
 
+import logging
 import math
 import time
 from collections import Counter
@@ -16,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 import pyarrow as pa
 from pydantic import JsonValue
 
-from raylm.cluster.connection import connect_to_ray
+from raylm.cluster.connection import connect_to_ray, uses_local_ray
 from raylm.config.data import DataConfig
 from raylm.config.objective import SUPERVISED
 from raylm.config.score import ScoreConfig
@@ -46,7 +47,7 @@ from raylm.inference.output import check_output, read_output_dataset
 from raylm.inference.progress import show_rows
 from raylm.inference.reading import read_like_run
 from raylm.inference.result_log import ResultLog
-from raylm.models.files.export_record import find_record
+from raylm.models.files.export_record import find_model_record, find_record
 from raylm.models.files.folder import resolve_model_folder
 from raylm.models.files.hub_snapshot import resolve_commit
 from raylm.runs.resolve import resolve_models
@@ -57,6 +58,8 @@ if TYPE_CHECKING:
     import ray.data
 
     from raylm.objectives.roles import ModelUse
+
+logger = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
@@ -134,6 +137,7 @@ def _score_all(config: ScoreConfig, use: "ModelUse", files: Sequence[SourceFile]
         from ray.data import ActorPoolStrategy
 
         options = make_actor_options(config)
+        _log_precision(config, use, on_gpu=options["num_gpus"] > 0)
         results = run_stage(
             read_unfinished_batches(files, result_log, batch_size=config.batch_size, max_rows=config.max_rows),
             ScoreStage,
@@ -150,6 +154,23 @@ def _score_all(config: ScoreConfig, use: "ModelUse", files: Sequence[SourceFile]
                     num_failed = sum(batch["failed"].values())
                     num_tokens = batch["prompt_tokens"]
                     progress.advance(len(batch["rows"]), num_tokens, num_failed=num_failed, batch_s=batch["seconds"])
+
+
+def _log_precision(config: ScoreConfig, use: "ModelUse", *, on_gpu: bool) -> None:
+    """Logs the precision that `RewardModel` will choose, as far as this machine can tell."""
+    import torch
+
+    from raylm.models.load import load_model_config
+    from raylm.models.precision import choose_precision
+    from raylm.utils.dtypes import has_native_bf16
+
+    is_known = uses_local_ray() and not on_gpu
+    has_bf16 = not is_known or has_native_bf16(torch.device("cpu"))
+    harmful = find_model_record(use.config).list_harmful_precisions()
+    model_config = load_model_config(use.config)
+    precision = choose_precision(config.precision, model_config, on_gpu=on_gpu, has_bf16=has_bf16, unfit=harmful)
+    is_open = config.precision == "auto" and precision == "bf16" and not is_known
+    logger.info("%s runs in %s%s", config.model, precision, " where the device allows it" if is_open else "")
 
 
 class ScoreStage:

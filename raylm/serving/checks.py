@@ -18,7 +18,7 @@ from raylm.engines.tool_parsers import lacks_chat_template
 from raylm.engines.vllm_engine import check_cpu_kernels
 from raylm.errors import ConfigError, ModelError, ServingError
 from raylm.models.files.export_record import find_record
-from raylm.models.files.folder import read_config_json
+from raylm.models.files.folder import read_config_json, resolve_model_folder
 from raylm.runs.resolve import resolve_model
 from raylm.serving.templates import describe_template_mismatch
 from raylm.utils.formatting import format_count, format_gib
@@ -64,7 +64,11 @@ def check_weights_fit(args: ModelArgs, split: Split, hardware: Hardware) -> None
     if weight_bytes > room:
         gpus = format_count(split.size, gpu.name)
         problem = f"has {format_gib(weight_bytes)} GiB of weights, but {format_gib(room)} GiB fit on {gpus}."
-        raise ModelError(args.model, problem, _suggest_smaller_form(args, room, has_bf16=gpu.capability >= (8, 0)))
+        remedy = _suggest_smaller_form(args, room, has_bf16=gpu.capability >= (8, 0))
+        record = find_record(resolve_model_folder(args.model), args.engine.get("revision"))
+        if args.dtype == "auto" and record.list_harmful_precisions() == {"bf16", "fp16"}:
+            problem += " It needs fp32: dtype=bfloat16 takes half as much, but makes its answers worse."
+        raise ModelError(args.model, problem, remedy)
 
 
 def _suggest_smaller_form(args: ModelArgs, room: float, *, has_bf16: bool) -> str:

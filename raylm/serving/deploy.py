@@ -33,7 +33,7 @@ from raylm.serving.status import (
     describe_loading,
     find_application,
     hide_serve_log,
-    log_context_lengths,
+    log_choices,
     submit_application,
     wait_for_application,
 )
@@ -211,7 +211,7 @@ def _replace_application(plan: ServePlan, previous: ServePlan | None, begin_phas
         if isinstance(error, ServingError):
             raise ServingError(error.where, error.problem, "The previous version is still serving.") from None
         raise
-    log_context_lengths(plan)
+    log_choices(plan)
     begin_phase(f"{join_names(plan.names)}: ready at {url}/v1")
 
 

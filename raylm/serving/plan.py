@@ -25,7 +25,7 @@ from raylm.config.base import BaseConfig
 from raylm.config.engine import check_engine_keys, count_engine_gpus, make_engine_paths_absolute, spans_nodes
 from raylm.config.load import load_config
 from raylm.config.serving import ModelArgs, ServeArgs, ServeConfig
-from raylm.engines.precision import SHORT_NAMES, describe_precision, warn_if_harmful
+from raylm.engines.precision import warn_if_harmful
 from raylm.engines.speculative import check_speculation_conflicts, make_draft_path_absolute, make_speculative_config
 from raylm.engines.tensor_parallel import Split, has_own_layout, plan_split
 from raylm.engines.tool_parsers import find_tokenizer_folder
@@ -293,7 +293,7 @@ def _plan_model(
         check_4bit_support(entry)
     check_quantization(entry.model, files, use_gpu=num_gpus > 0)
     warn_if_harmful(folder, entry.dtype, revision=revision)
-    _log_precision(args, on_gpu=num_gpus > 0, is_here=would_start_ray(address))
+    _predict_dtype(args, on_gpu=num_gpus > 0, has_bf16=True)  # just validates
     if num_gpus == 0 and (entry.adapter or entry.adapters):
         check_cpu_lora_support(folder, revision)
     check_speculation_conflicts(entry.speculation, entry.engine, use_gpu=num_gpus > 0)
@@ -318,17 +318,6 @@ def _predict_dtype(args: ModelArgs, *, on_gpu: bool, has_bf16: bool) -> str:
     return choose_engine_dtype(
         args.dtype, folder, args.engine, on_gpu=on_gpu, has_bf16=has_bf16, adapter=args.adapter, may_measure=False
     )
-
-
-def _log_precision(args: ModelArgs, *, on_gpu: bool, is_here: bool) -> None:
-    """Logs a model's precision. Raises ConfigError if vLLM can't run it in the user's `dtype`."""
-    import torch
-
-    from raylm.utils.dtypes import has_native_bf16
-
-    has_bf16 = on_gpu or not is_here or has_native_bf16(torch.device("cpu"))
-    precision = SHORT_NAMES.get(_predict_dtype(args, on_gpu=on_gpu, has_bf16=has_bf16), "bf16")
-    logger.info("%s runs in %s", get_served_name(args), describe_precision(precision, is_certain=args.dtype != "auto"))
 
 
 def _split_replica(

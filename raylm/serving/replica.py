@@ -59,7 +59,7 @@ from raylm.serving.plan import ServePlan
 from raylm.serving.processes import kill_group_at_exit
 from raylm.serving.proxy import make_private
 from raylm.serving.request_validation import add_request_validation
-from raylm.serving.status import announce_activity, announce_context_length
+from raylm.serving.status import announce_activity, announce_choices
 from raylm.utils.activity import listen_to_activity, poll_activity, report_activity
 from raylm.utils.cores import count_cores
 
@@ -115,7 +115,9 @@ class Replica:
             with watch_hub_download(args.model, args.engine.get("download_dir")), poll_activity(_describe_loading):
                 await self._start_engine(args)
         if plan:
-            announce_context_length(plan, args, self._engine.model_config.max_model_len)
+            model_config = self._engine.model_config
+            dtype = str(model_config.dtype).removeprefix("torch.")
+            announce_choices(plan, args, max_model_len=model_config.max_model_len, dtype=dtype)
 
     async def _start_engine(self, args: ModelArgs) -> None:
         from raylm.models.files.weight_files import resolve_engine_folder  # imports PyTorch

@@ -34,7 +34,7 @@ from raylm.serving.status import (
     find_application,
     hide_serve_log,
     is_ready,
-    log_context_lengths,
+    log_choices,
     submit_application,
     wait_for_application,
 )
@@ -141,7 +141,7 @@ def run_server(config: ServeConfig) -> Iterator[Endpoint]:
                 submit_application(build_application(plan), config)
             url = proxy.make_url(config.route_prefix)
             wait_for_application(plan, url)
-            log_context_lengths(plan)
+            log_choices(plan)
             begin_phase(f"{join_names(plan.names)}: ready at {url}/v1")
         if any(model.args.adapters for model in plan.models):
             logger.info("To use an adapter, send its name as `model`. %s/v1/models lists the names.", url)

@@ -10,6 +10,7 @@ from raylm.cluster.ray_internals import is_serve_running, read_from_cluster, wri
 from raylm.cluster.waiting import ResourceWait, describe_wait, has_room
 from raylm.config.serving import ModelArgs, ServeConfig
 from raylm.engines.defaults import log_context_length
+from raylm.engines.precision import SHORT_NAMES
 from raylm.errors import ServingError, join_names, last_line
 from raylm.serving.engine_args import get_served_name
 from raylm.serving.plan import ServePlan
@@ -126,23 +127,27 @@ def _make_activity_key(plan: ServePlan) -> bytes:
     return f"activity/{plan.config.app_name}".encode()
 
 
-def announce_context_length(plan: ServePlan, args: ModelArgs, num_tokens: int) -> None:
-    """Stores a replica's context length for `log_context_lengths`.
+def announce_choices(plan: ServePlan, args: ModelArgs, *, max_model_len: int, dtype: str) -> None:
+    """Stores a replica's context length and its dtype, such as `float32`, for `log_choices`.
 
     Asking the replica would take a Serve handle, whose polling prints errors in the driver when Serve shuts down.
     """
-    write_to_cluster(_make_context_key(plan, args), str(num_tokens).encode())
+    write_to_cluster(_make_choice_key("context-lengths", plan, args), str(max_model_len).encode())
+    write_to_cluster(_make_choice_key("precisions", plan, args), SHORT_NAMES[dtype].encode())
 
 
-def log_context_lengths(plan: ServePlan) -> None:
-    """Logs each context length that an engine chose automatically."""
+def log_choices(plan: ServePlan) -> None:
+    """Logs each engine's precision, and each context length that an engine chose automatically."""
     for model in plan.models:
-        if model.args.max_model_len is None and (stored := read_from_cluster(_make_context_key(plan, model.args))):
-            log_context_length(model.names[0], int(stored))
+        if precision := read_from_cluster(_make_choice_key("precisions", plan, model.args)):
+            logger.info("%s runs in %s", model.names[0], precision.decode())
+        length = read_from_cluster(_make_choice_key("context-lengths", plan, model.args))
+        if length and model.args.max_model_len is None:
+            log_context_length(model.names[0], int(length))
 
 
-def _make_context_key(plan: ServePlan, args: ModelArgs) -> bytes:
-    return f"context-lengths/{plan.config.app_name}/{get_served_name(args)}".encode()
+def _make_choice_key(kind: str, plan: ServePlan, args: ModelArgs) -> bytes:
+    return f"{kind}/{plan.config.app_name}/{get_served_name(args)}".encode()
 
 
 def extract_failure_reason(message: str, where: str) -> str:

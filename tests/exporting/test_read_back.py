@@ -226,17 +226,16 @@ def test_a_gguf_file_keeps_the_change(gentle: Path, tmp_path: Path, caplog: pyte
     assert "raylm evaluate" in caplog.text
 
 
-def test_engines_keep_a_wider_export_or_warn(base: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_engines_keep_a_wider_export(base: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     save = str(train_and_export(base, tmp_path, *LORA, ONE_MICRO_BATCH, "optimizer.learning_rate=3e-6") / "export")
-    words = build_vllm_argv(ServeArgs(model=save), save, on_cpu=True, native_bf16=True)
-    assert words[words.index("--dtype") + 1] == "float32"
+    for on_cpu in (True, False):
+        words = build_vllm_argv(ServeArgs(model=save), save, on_cpu=on_cpu, native_bf16=True)
+        assert words[words.index("--dtype") + 1] == "float32"
     gpu = [Node({"CPU": 4, "GPU": 1})]
-    plan_server(ServeConfig(model=str(tmp_path), dtype="float32"), gpu)
-    assert "casts the weights" not in caplog.text
-    plan = plan_server(ServeConfig(model=str(tmp_path)), gpu)
-    assert plan.models[0].args.dtype == "auto"
-    assert "casts the weights to bfloat16, which keeps only" in caplog.text
-    assert "Set dtype=float32" in caplog.text
+    plan_server(ServeConfig(model=str(tmp_path)), gpu)
+    assert "keeps only" not in caplog.text
+    plan_server(ServeConfig(model=str(tmp_path), dtype="bfloat16"), gpu)
+    assert "bfloat16 keeps only" in caplog.text
 
 
 def test_a_server_with_another_chat_template_is_announced(

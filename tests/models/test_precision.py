@@ -79,10 +79,10 @@ def test_auto_avoids_fp16_for_models_that_overflow(family: str, on_t4: str, tmp_
     config = AutoConfig.for_model(family)
     assert choose_precision("auto", config, on_gpu=True, has_bf16=False) == on_t4
     assert choose_precision("auto", config, on_gpu=True, has_bf16=True) == "bf16"
-    assert choose_precision("auto", config, on_gpu=True, has_bf16=False, loss_scaling=False) == "fp32"
+    assert choose_precision("auto", config, on_gpu=True, has_bf16=False, unfit=["fp16"]) == "fp32"
     assert choose_precision("auto", config, on_gpu=False, has_bf16=False) == "fp32"
     assert choose_precision("fp16", config, on_gpu=True, has_bf16=False) == "fp16"
     config.save_pretrained(tmp_path)
-    engine_dtype = "float32" if on_t4 == "fp32" else "auto"
-    assert choose_engine_dtype("auto", str(tmp_path), on_gpu=True, has_bf16=False) == engine_dtype
-    assert choose_engine_dtype("auto", str(tmp_path), on_gpu=True, has_bf16=True) == "auto"
+    engine_dtype = "float32" if on_t4 == "fp32" else "float16"
+    assert choose_engine_dtype("auto", str(tmp_path), {}, on_gpu=True, has_bf16=False) == engine_dtype
+    assert choose_engine_dtype("auto", str(tmp_path), {}, on_gpu=True, has_bf16=True) == "auto"

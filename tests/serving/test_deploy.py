@@ -141,7 +141,7 @@ def cluster(monkeypatch: pytest.MonkeyPatch) -> mock.Mock:
         "read_running_plans": [plan(models=MODELS)],
         "read_running_options": {name: {"version": "old"} for name in ("gateway", "engine-a", "engine-b")},
         "start_proxy": HttpProxy("127.0.0.1", 8000, "running", has_tls=False),
-        **dict.fromkeys(("submit_application", "wait_for_application", "claim_application", "log_context_lengths")),
+        **dict.fromkeys(("submit_application", "wait_for_application", "claim_application", "log_choices")),
         **dict.fromkeys(("check_other_applications", "describe_application", "_describe_running")),
     }
     for name, result in results.items():

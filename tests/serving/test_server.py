@@ -300,7 +300,7 @@ def cluster(monkeypatch: pytest.MonkeyPatch) -> mock.MagicMock:
         **dict.fromkeys(("claim_application", "read_owner"), b"me"),
         **dict.fromkeys(("describe_connecting", "describe_application"), "text"),
         **dict.fromkeys(("find_application", "check_other_applications", "submit_application")),
-        **dict.fromkeys(("wait_for_application", "log_context_lengths")),
+        **dict.fromkeys(("wait_for_application", "log_choices")),
     }
     for name, value in results.items():
         getattr(cluster, name).return_value = value

@@ -66,7 +66,7 @@ def test_on_a_cpu_the_engine_is_eager_with_a_cache_of_fixed_size() -> None:
 
 
 def test_on_a_gpu_nothing_is_added() -> None:
-    words = build_vllm_argv(ServeArgs(model="a/b"), "a/b", on_cpu=False, native_bf16=False)
+    words = build_vllm_argv(ServeArgs(model="a/b"), "a/b", on_cpu=False, native_bf16=True)
     assert words[:6] == ["--model", "a/b", "--served-model-name", "b", "--dtype", "auto"]
     assert words[6:] == ["--allowed-media-domains", NO_DOMAIN]
 

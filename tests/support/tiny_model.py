@@ -109,6 +109,19 @@ def build_large_score_model(folder: Path) -> Path:
     return folder
 
 
+def build_bf16_sensitive_model(folder: Path) -> Path:
+    """Saves a model that bf16 spoils and fp16 doesn't, like Pythia. Its attention keys carry a large constant that
+    softmax ignores, in the slowest rotary dimensions, so rounding drowns the rest."""
+    from safetensors.torch import load_file, save_file
+
+    file = build_tiny_model(folder, attention_bias=True, initializer_range=0.3, rope_theta=1e12) / "model.safetensors"
+    weights = {name: weight.clone() for name, weight in load_file(file).items()}
+    for layer in range(2):
+        weights[f"model.layers.{layer}.self_attn.k_proj.bias"].view(-1, 4)[:, 2:] = 400
+    save_file(weights, file, {"format": "pt"})
+    return folder
+
+
 def build_thinking_model(folder: Path, **settings: Any) -> Path:
     """The tiny model with THINKING_CHATML and its tokens."""
     tokenizer = build_tokenizer()
