@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Any
 
 from raylm.config.inference import InferenceConfig
 from raylm.errors import ModelError
-from raylm.models.files.export_record import MIN_KEPT_RATIO, ExportRecord, find_model_record, find_record
-from raylm.models.files.folder import has_score_head, read_config_json, resolve_model_folder
+from raylm.models.files.export_record import MIN_KEPT_RATIO, ExportRecord, find_record
+from raylm.models.files.folder import has_score_head, read_config_json
 from raylm.utils.formatting import format_percent
 
 if TYPE_CHECKING:
@@ -38,6 +38,7 @@ def choose_inference_precision(
     """Returns bf16, fp16 or fp32: the models' `dtype`, or the fastest precision that suits them all, on any backend.
 
     Args:
+        configs: With each `model` resolved to a folder, URI or Hub ID.
         keep_update: Whether to avoid precisions that round away a fine-tuning update.
         may_measure: Whether this machine may download and run a model that has no record.
         unfit: More precisions to avoid.
@@ -112,12 +113,12 @@ def warn_if_harmful(model: str, dtype: str, *, revision: str | None = None) -> N
 
 def _find_records(config: InferenceConfig) -> list[ExportRecord]:
     """Returns the records of a model and of its adapter, if it has one."""
-    records = [find_model_record(config.source)]
+    records = [find_record(config.model, config.revision)]
     return [*records, find_record(config.adapter)] if config.adapter else records
 
 
 def _read_config(config: InferenceConfig) -> dict[str, Any]:
-    return read_config_json(resolve_model_folder(config.model, needs_weights=False), config.revision)
+    return read_config_json(config.model, config.revision)
 
 
 def _get_stored_dtype(config_json: Mapping[str, Any]) -> str | None:
