@@ -40,10 +40,10 @@ logger = logging.getLogger(__name__)
 
 NUM_TOKENS = 64
 MAX_GAP = 0.1
-"""Nats per token. In bf16, SmolLM2 and Granite lose 0.001, GPT-2 0.01, and Pythia-160M 0.5."""
+"""Nats per token. In bf16, SmolLM2 loses 0.001, GPT-2 0.01, and Pythia-160M 0.5."""
 _MAX_TOKEN_GAP = 2.0
 """So that a single token can't rule out a precision."""
-_CHUNK_ELEMENTS = 2**24
+_CHUNK_ELEMENTS = 2**22
 """How much of a matrix is widened at once. A 70B model's whole output layer would take 4 GiB."""
 _SAMPLE_TEXT = (
     "The library opens at nine on weekdays and closes at six. Visitors can borrow up to ten books at a time, and each "
