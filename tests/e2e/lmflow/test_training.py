@@ -142,10 +142,10 @@ def test_an_adapter_of_peft_is_merged_as_by_peft(shell: Shell, command: str) -> 
 @covers("--gradient_checkpointing")
 def test_gradient_checkpointing_computes_each_block_again(shell: Shell, command: str) -> None:
     def count_passes(*settings: str) -> int:
-        calls: list[str] = []
-        with register_module_forward_pre_hook(lambda module, _: calls.append(type(module).__name__)):
+        calls: list[tuple[str, bool]] = []
+        with register_module_forward_pre_hook(lambda module, _: calls.append((type(module).__name__, module.training))):
             shell.train(command, "training.max_steps=1", *settings)
-        return Counter(calls)["GPT2MLP"]
+        return Counter(calls)["GPT2MLP", True]
 
     without = count_passes("training.gradient_checkpointing=false", "output=output_models/no_checkpointing")
     assert count_passes() - without == NUM_LAYERS  # the step's two examples share one micro-batch
