@@ -30,5 +30,8 @@ CHANGES: list[Change] = [
     Added("settings", "data.ensure_end_token", was=False),
     Added("export record", "fallback_template", was="deepseek"),
     Added("inference settings", "fallback_template", was=None),
+    Added("checkpoint", "auto_precision", was=None),
+    Added("checkpoint", "unfit_precisions", was=None),
+    Added("export record", "unfit_precisions", was=None),
 ]
 """An entry's `kind` is the name of a `Stored` type, or `settings` for training settings wherever they're stored."""
