@@ -1,7 +1,6 @@
 """`raylm chat`: one reply, or a conversation in the terminal."""
 
 import json
-import sys
 from argparse import Namespace
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing
@@ -9,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import raylm
 from raylm.cli.arguments import Commands, add_command, add_settings
+from raylm.cli.output import write_answer
 from raylm.errors import ConfigError, RaylmError
 from raylm.storage.urls import hide_secrets
 from raylm.utils.silence import log_when_silent
@@ -47,16 +47,11 @@ def _chat(options: Namespace) -> None:
         with closing(chat.stream([attach_images({"role": "user", "content": options.prompts[0]}, images)])) as parts:
             if options.json:
                 with log_when_silent():
-                    _write(json.dumps({"reply": "".join(parts)}))
+                    write_answer(json.dumps({"reply": "".join(parts)}))
             else:
                 for text in parts:
-                    _write(text)
-        _write("\n")
-
-
-def _write(text: str) -> None:
-    sys.stdout.write(text)
-    sys.stdout.flush()
+                    write_answer(text)
+        write_answer("\n")
 
 
 def chat_in_terminal(
@@ -64,7 +59,7 @@ def chat_in_terminal(
     *,
     images: Sequence[str] = (),
     read: Callable[[str], str] = input,
-    write: Callable[[str], None] = _write,
+    write: Callable[[str], None] = write_answer,
 ) -> None:
     """Runs a conversation until /quit or EOF, attaching `images` (data URLs) to the first message."""
     from raylm.inference.chat import attach_images, read_images

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 
 import raylm
 from raylm.cli.arguments import MODEL_HELP, Commands, add_command, add_group, add_settings, format_override
+from raylm.cli.output import show
 from raylm.cluster.ray_jobs import check_outlasts_job
 from raylm.errors import ConfigError, join_names
 from raylm.storage.urls import to_local_path
@@ -81,7 +82,7 @@ def _preview(options: Namespace) -> None:
         _print_rows(rows, config.max_seq_len)
     check_dataset(dataset, config.objective, only_first_rows=True)
     if options.json:
-        print(json.dumps([dataclasses.asdict(row) for row in rows], ensure_ascii=False))
+        show(json.dumps([dataclasses.asdict(row) for row in rows], ensure_ascii=False))
 
 
 def _print_rows(rows: "list[PreviewRow]", max_seq_len: int) -> None:
@@ -90,14 +91,14 @@ def _print_rows(rows: "list[PreviewRow]", max_seq_len: int) -> None:
     for row in rows:
         counts = f"{len(row.tokens)} tokens, {sum(loss for _, _, loss in row.tokens)} used in the loss"
         limit = f", before max_seq_len={max_seq_len} is applied" if len(row.tokens) > max_seq_len else ""
-        print(f"{row.where}  {counts}{limit}")
+        show(f"{row.where}  {counts}{limit}")
         marked = mark_trained([text for _, text, _ in row.tokens], [loss for _, _, loss in row.tokens])
-        print(f"rejected: {row.problem}" if row.problem else marked)
+        show(f"rejected: {row.problem}" if row.problem else marked)
         unused, notes = split_sentences(row.omitted)
         if unused:
-            print(f"not used for training: {join_names(unused)}")
+            show(f"not used for training: {join_names(unused)}")
         for note in notes:
-            print(note)
+            show(note)
 
 
 def _show_stats(options: Namespace) -> None:
@@ -111,7 +112,7 @@ def _show_stats(options: Namespace) -> None:
         tasks = read_task_rows(config.evaluation) if config.evaluation else {}
     with connect_when_needed(config.cluster.address), show_phases("tokenizing") as show_progress:
         stats = compute_data_stats(dataset, tasks=tasks, address=config.cluster.address, show_progress=show_progress)
-    print(json.dumps(stats, ensure_ascii=False) if options.json else "\n".join(format_data_stats(stats)))
+    show(json.dumps(stats, ensure_ascii=False) if options.json else "\n".join(format_data_stats(stats)))
 
 
 @log_when_silent()
@@ -134,7 +135,7 @@ def _convert(options: Namespace) -> None:
     else:
         data_config = load_config(DataConfig, {}, [f"train={options.source}"])
     num_rows = convert_dataset(data_config, to_local_path(options.target))
-    print(
+    show(
         json.dumps({"rows": num_rows, "target": options.target})
         if options.json
         else f"{format_count(num_rows, 'row')}: {options.target}"
@@ -146,9 +147,9 @@ def _list_templates(options: Namespace) -> None:
     from raylm.data.templates.presets import PRESETS
 
     if options.json:
-        print(json.dumps({"templates": list(PRESETS), "formats": list(FORMATS)}))
+        show(json.dumps({"templates": list(PRESETS), "formats": list(FORMATS)}))
         return
-    print("data.template: auto (the tokenizer's own), a YAML file, one line with {input_text}, or one of")
-    print(textwrap.fill(", ".join(PRESETS), 100, initial_indent="  ", subsequent_indent="  "))
-    print("dataset format: auto (detected from each row's keys), or one of")
-    print(*(f"  {name:24}{form.summary}" for name, form in FORMATS.items()), sep="\n")
+    show("data.template: auto (the tokenizer's own), a YAML file, one line with {input_text}, or one of")
+    show(textwrap.fill(", ".join(PRESETS), 100, initial_indent="  ", subsequent_indent="  "))
+    show("dataset format: auto (detected from each row's keys), or one of")
+    show(*(f"  {name:24}{form.summary}" for name, form in FORMATS.items()))

@@ -15,6 +15,7 @@ import shutil
 import signal
 import sys
 import textwrap
+import traceback
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import asdict
@@ -24,11 +25,13 @@ from typing import Any, NoReturn
 import raylm
 from raylm.cli import chat, data, evaluation, inference, runs, serving, training, ui, weights
 from raylm.cli.arguments import find_class, list_usual_settings, read_settings
+from raylm.cli.output import show
 from raylm.cluster.launchers import check_launcher
 from raylm.console.error_reports import BUG, report_error
 from raylm.console.log_setup import set_up_command_logging
 from raylm.errors import ErrorReport, UsageError, suggest_name
 from raylm.storage.urls import hide_arguments
+from raylm.utils.display import escape_log
 from raylm.utils.log_level import LEVEL_VARIABLE
 
 _JSON_OPTIONS = ("--json", "--json=true", "json=true")
@@ -69,6 +72,9 @@ def run_and_exit() -> NoReturn:
             if end.code == 128 + number:
                 _raise_at_exit(number)
         raise
+    except Exception:  # a bug, whose message may quote the user's text
+        show(escape_log(traceback.format_exc().rstrip()), file=sys.stderr)
+        sys.exit(1)
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -90,7 +96,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         report = _report(error, as_json=as_json)
         if report.kind == BUG:
             raise
-        print(f"error: {report}", file=sys.stderr)
+        show(f"error: {report}", file=sys.stderr)
         return 2
     except KeyboardInterrupt:
         return _report_signal(signal.SIGINT, "interrupted", as_json=as_json)
@@ -114,10 +120,10 @@ def _raise_at_exit(number: signal.Signals) -> None:
 
 
 def _report_signal(number: int, problem: str, *, as_json: bool) -> int:
-    print(problem, file=sys.stderr)
+    show(problem, file=sys.stderr)
     if as_json:
         with suppress(OSError):  # the signal may have ended the reader too
-            print(json.dumps({"error": asdict(ErrorReport("Interrupted", "", problem))}), flush=True)
+            show(json.dumps({"error": asdict(ErrorReport("Interrupted", "", problem))}))
     return 128 + number
 
 
@@ -125,7 +131,7 @@ def _report(error: Exception, *, as_json: bool) -> ErrorReport:
     report = report_error(error)
     if as_json:
         with suppress(OSError):  # stdout may be on the disk that is full
-            print(json.dumps({"error": asdict(report)}), flush=True)
+            show(json.dumps({"error": asdict(report)}))
     return report
 
 
@@ -183,7 +189,7 @@ class _Parser(argparse.ArgumentParser):
     def error(self, message: str) -> NoReturn:
         problem = hide_arguments(message)
         example = f"example: {self.get_default('example')}\n" if self.get_default("run") else ""
-        print(f"{self.format_usage()}{example}{self.prog}: error: {problem}", file=sys.stderr)
+        show(f"{self.format_usage()}{example}{self.prog}: error: {problem}", file=sys.stderr)
         raise SystemExit(2) from UsageError(self.prog, problem, f"See `{self.prog} --help`.")
 
     def _check_value(self, action: argparse.Action, value: str) -> None:

@@ -8,6 +8,7 @@ from argparse import Namespace
 
 import raylm
 from raylm.cli.arguments import Commands, StoreOnce, add_command, add_settings
+from raylm.cli.output import show
 from raylm.errors import ConfigError
 
 _FAIL_IF_HELP = "exit with code 3 if the new model is worse, or 4 if the comparison is inconclusive"
@@ -40,9 +41,9 @@ def _evaluate(options: Namespace) -> int:
             if options.fail_if and len(locate_models(config)) < 2:
                 raise ConfigError("--fail-if worse", "needs a model to compare with.", "Add --against MODEL.")
             result = raylm.evaluate(config)
-    print(json.dumps(dataclasses.asdict(result)) if options.json else result)
+    show(json.dumps(dataclasses.asdict(result)) if options.json else result)
     if not options.fail_if:
         return 3 if any(task.skipped for task in result.results) else 0
     if not options.json:
-        print(f"--fail-if {options.fail_if}: {result.check}")
+        show(f"--fail-if {options.fail_if}: {result.check}")
     return {"passes": 0, "fails": 3, "cannot tell": 4}[result.check.outcome]

@@ -9,6 +9,7 @@ from argparse import Namespace
 
 import raylm
 from raylm.cli.arguments import Commands, add_command, add_settings, format_override
+from raylm.cli.output import show, write_answer
 from raylm.errors import ConfigError
 
 
@@ -27,12 +28,12 @@ def _score(options: Namespace) -> int:
         result = raylm.score(options.config, options.overrides)
     failed = sum(result.failed.values())
     if options.json:
-        print(json.dumps(dataclasses.asdict(result)))
+        show(json.dumps(dataclasses.asdict(result)))
     else:
-        print(f"{result.completions} completions in {result.rows - failed} rows scored: {result.output}")
+        show(f"{result.completions} completions in {result.rows - failed} rows scored: {result.output}")
     if failed:
         kinds = ", ".join(f"{count} {kind}" for kind, count in result.failed.items())
-        print(f"{failed} rows have no score (see the output for details): {kinds}", file=sys.stderr)
+        show(f"{failed} rows have no score (see the output for details): {kinds}", file=sys.stderr)
     return 3 if failed else 0
 
 
@@ -48,8 +49,11 @@ def _generate(options: Namespace) -> int:
         )
     with contextlib.redirect_stdout(sys.stderr):  # Ray prints messages about lost workers
         result = raylm.generate(config)
-    print(json.dumps(dataclasses.asdict(result)) if options.json else result)
+    if options.json:
+        show(json.dumps(dataclasses.asdict(result)))
+    else:
+        write_answer(f"{result}\n")
     if result.failed and not options.json:
         kinds = ", ".join(f"{count} {kind}" for kind, count in result.failed.items())
-        print(f"{sum(result.failed.values())} rows failed (see the output for details): {kinds}", file=sys.stderr)
+        show(f"{sum(result.failed.values())} rows failed (see the output for details): {kinds}", file=sys.stderr)
     return 3 if result.failed else 0

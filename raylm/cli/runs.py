@@ -3,20 +3,20 @@
 import argparse
 import dataclasses
 import json
-import shlex
 from argparse import Namespace
 from contextlib import suppress
 from typing import Any
 
 import raylm
 from raylm.cli.arguments import Commands, StoreOnce, add_command
+from raylm.cli.output import show
 from raylm.errors import ConfigError, NotExportedError, suggest_name
 from raylm.runs.best import follow_best
 from raylm.storage.filesystem import get_scheme
 from raylm.storage.remote_path import parse_path
 from raylm.storage.urls import to_local_path
 from raylm.utils.display import shorten_paths
-from raylm.utils.formatting import format_percent
+from raylm.utils.formatting import format_percent, quote_argument
 
 
 def add(commands: Commands) -> None:
@@ -106,25 +106,25 @@ def _export(options: Namespace) -> None:
     if options.push:
         result["repository"] = raylm.push_to_hub(model, options.push)
     if options.json:
-        print(json.dumps(result))
+        show(json.dumps(result))
         return
     if "step" in result:
-        print(f"exported step   {result['step']}")
-        print(f"model           {shorten_paths(result['export_dir'])}")
-        print(f"data type       {result['dtype']}")
+        show(f"exported step   {result['step']}")
+        show(f"model           {shorten_paths(result['export_dir'])}")
+        show(f"data type       {result['dtype']}")
         if result["kept_ratio"] is not None:
-            print(f"keeps           {format_percent(result['kept_ratio'])} of the fine-tuning update")
+            show(f"keeps           {format_percent(result['kept_ratio'])} of the fine-tuning update")
     if file := result.get("gguf"):
-        print(f"GGUF file       {shorten_paths(file['file'])} ({file['num_bytes'] / 1e6:.0f} MB, {file['type']})")
+        show(f"GGUF file       {shorten_paths(file['file'])} ({file['num_bytes'] / 1e6:.0f} MB, {file['type']})")
     if options.push:
-        print(f"repository      {result['repository']}")
+        show(f"repository      {result['repository']}")
     if not publishes:
-        print(f"try it          raylm chat {shlex.quote(shorten_paths(result['export_dir']))}")
+        show(f"try it          raylm chat {quote_argument(shorten_paths(result['export_dir']))}")
 
 
 def _parse_gguf_settings(file: str, settings: list[str]) -> dict[str, str]:
     if file.startswith("type="):
-        raise ConfigError("--gguf", "needs a file.", f"Use --gguf FILE {file}.")
+        raise ConfigError("--gguf", "needs a file.", f"Use --gguf FILE {quote_argument(file)}.")
     if any(not setting.startswith("type=") for setting in settings):
         raise ConfigError(f"--gguf {' '.join(settings)}", "is not a setting.", "Only type=… can follow the file.")
     return {"type": settings[-1].removeprefix("type=")} if settings else {}
@@ -140,7 +140,7 @@ def _explain(options: Namespace) -> None:
     )
     if options.json:
         lines = [{key: value for key, value in dataclasses.asdict(row).items() if key != "spans"} for row in rows]
-        print(json.dumps(lines, ensure_ascii=False))
+        show(json.dumps(lines, ensure_ascii=False))
         return
     previous_text = ""
     for row in rows:
@@ -151,9 +151,9 @@ def _explain(options: Namespace) -> None:
             parts.append(f"reward {row.reward:.4g}")
         if row.copies > 1:
             parts.append(f"{row.copies} identical rows")
-        print("  ".join(parts))
+        show("  ".join(parts))
         if row.text != previous_text:
-            print(f"{row.text.strip()}\n")
+            show(f"{row.text.strip()}\n")
         previous_text = row.text
 
 
@@ -170,25 +170,25 @@ def _list_runs(options: Namespace) -> None:
     folder = parse_path(options.folder) if get_scheme(options.folder) else to_local_path(options.folder)
     if options.of:
         run, step = find_origin(follow_best(parse_path(options.of)), folder)
-        print(json.dumps({"run_dir": str(run), "step": step}) if options.json else f"{run}  step {step}")
+        show(json.dumps({"run_dir": str(run), "step": step}) if options.json else f"{run}  step {step}")
         return
     if options.sort not in SORT_KEYS:
         raise ConfigError("--sort", f"{options.sort} is not a --json field.", suggest_name(options.sort, SORT_KEYS))
     summaries = summarize_runs(folder, sort=options.sort)
     differences = compare_runs([parse_path(summary.run_dir) for summary in summaries])
     if options.json:
-        print(json.dumps({"runs": [dataclasses.asdict(run) for run in summaries], "differences": differences}))
+        show(json.dumps({"runs": [dataclasses.asdict(run) for run in summaries], "differences": differences}))
         return
-    print(*format_runs_table(summaries), sep="\n")
+    show(*format_runs_table(summaries))
     if options.settings:
         names = [summary.run for summary in summaries]
         lines = format_differences(names, differences)
-        print()
-        print("Settings that differ:" if lines else "All settings are the same.", *lines, sep="\n")
+        show()
+        show("Settings that differ:" if lines else "All settings are the same.", *lines)
 
 
 def _write_report(options: Namespace) -> None:
     from raylm.reports.run_report import update_run_report
 
     page = update_run_report(options.run_dir)
-    print(json.dumps({"html": page}) if options.json else page)
+    show(json.dumps({"html": page}) if options.json else page)

@@ -8,6 +8,7 @@ from typing import Any
 
 import raylm
 from raylm.cli.arguments import Commands, add_command, add_settings
+from raylm.cli.output import show
 from raylm.config.load import load_config
 from raylm.config.names import qualify_name
 from raylm.config.serving import ServeConfig
@@ -43,15 +44,15 @@ def _serve(options: Namespace) -> None:
     with raylm.serve(config) as server:
         if options.json:
             result = {"url": server.url, "model": server.adapter or server.model, "models": server.models}
-            print(json.dumps(result), flush=True)
+            show(json.dumps(result))
         else:
             verb = "is" if len(server.models) == 1 else "are"
-            print(f"{join_names(server.models)} {verb} served at {server.url}/v1 (Ctrl-C to stop). Try:")
-            print(server.example, f"or chat in a browser: {server.url}", sep="\n", flush=True)
+            show(f"{join_names(server.models)} {verb} served at {server.url}/v1 (Ctrl-C to stop). Try:")
+            show(server.example, f"or chat in a browser: {server.url}")
         try:
             server.wait()
         except KeyboardInterrupt:
-            print("stopping", file=sys.stderr)
+            show("stopping", file=sys.stderr)
 
 
 def _deploy(options: Namespace) -> None:
@@ -95,4 +96,4 @@ def _print_result(result: dict[str, Any], options: Namespace) -> None:
         text = json.dumps(result)
     else:
         text = yaml.safe_dump(result, sort_keys=False, allow_unicode=True, width=1000)
-    print(text.rstrip(), flush=True)
+    show(text.rstrip())

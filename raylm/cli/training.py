@@ -3,7 +3,6 @@
 import contextlib
 import dataclasses
 import json
-import shlex
 import signal
 import sys
 import threading
@@ -12,6 +11,7 @@ from collections.abc import Iterator, Sequence
 
 import raylm
 from raylm.cli.arguments import Commands, add_command, add_group, add_settings
+from raylm.cli.output import show
 from raylm.cluster.connection import WORKER_ENVIRONMENT
 from raylm.config.load import dump_yaml, is_yaml_file, load_config, replace_overrides
 from raylm.config.train import TrainConfig
@@ -20,6 +20,7 @@ from raylm.schemas import list_schemas, locate_schema
 from raylm.sdk.training import read_if_stored, start_or_resume_sweep
 from raylm.storage.urls import hide_secrets, redact_secrets
 from raylm.utils.environment import set_default_variables
+from raylm.utils.formatting import format_command
 from raylm.utils.silence import log_when_silent
 
 _TRAIN_CONFIG = "raylm.config.train:TrainConfig"
@@ -102,7 +103,7 @@ def _train(options: Namespace) -> int:
             if error.overrides:
                 error.replace_remedy(f"{error.remedy}\n{_suggest_command(options, error.overrides)}")
             raise
-    print(json.dumps(dataclasses.asdict(result)) if options.json else result.summarize(for_shell=True))
+    show(json.dumps(dataclasses.asdict(result)) if options.json else result.summarize(for_shell=True))
     return 128 + result.signal if result.signal else 0
 
 
@@ -111,7 +112,7 @@ def _suggest_command(options: Namespace, changes: Sequence[str]) -> str:
     words = list(filter(None, ["raylm", "train", options.config, *overrides]))
     shown = list(map(redact_secrets, words))
     label = "The full command" if shown == words else "The full command (put its hidden secrets back first)"
-    return f"{label}:\n  {shlex.join(shown)}"
+    return f"{label}:\n  {format_command(shown)}"
 
 
 def _plan(options: Namespace) -> int:
@@ -122,9 +123,9 @@ def _plan(options: Namespace) -> int:
         memory_gib=options.memory_gib,
     )
     if options.json:
-        print(json.dumps({**dataclasses.asdict(plan), "fits": plan.fits}))
+        show(json.dumps({**dataclasses.asdict(plan), "fits": plan.fits}))
     else:
-        print(plan)
+        show(plan)
     return 0 if plan.fits else 3
 
 
@@ -143,8 +144,8 @@ def _sweep(options: Namespace) -> int:
     if all_failed:
         error = ErrorReport("TrainingError", "", "all trials failed.", f"See {output['results']} for details.")
         output["error"] = dataclasses.asdict(error)
-        print(f"error: {error}", file=sys.stderr)
-    print(json.dumps(output) if options.json else result)
+        show(f"error: {error}", file=sys.stderr)
+    show(json.dumps(output) if options.json else result)
     if all_failed:
         return 2
     if result.signal:
@@ -161,32 +162,32 @@ def _print_outline(source: str | None, overrides: list[str], *, as_json: bool) -
 
     outline = outline_sweep(config, str(source) if is_yaml_file(source) else "")
     if as_json:
-        print(json.dumps(hide_secrets(dataclasses.asdict(outline))))
+        show(json.dumps(hide_secrets(dataclasses.asdict(outline))))
         return
-    print(f"folder          {outline.sweep_dir}")
-    print(f"search          {outline.search}")
-    print(f"ranked by       {outline.metric} ({outline.mode})")
+    show(f"folder          {outline.sweep_dir}")
+    show(f"search          {outline.search}")
+    show(f"ranked by       {outline.metric} ({outline.mode})")
     for number, settings in enumerate(outline.first):
-        print(f"trial {number:<10}{format_settings(settings)}")
+        show(f"trial {number:<10}{format_settings(settings)}")
     if outline.trials is None or outline.trials > len(outline.first):
-        print("…")
+        show("…")
 
 
 def _show(options: Namespace) -> None:
     config = load_config(TrainConfig, options.config, options.overrides)
     if options.json:
-        print(json.dumps(hide_secrets(config.model_dump(mode="json"))))
+        show(json.dumps(hide_secrets(config.model_dump(mode="json"))))
     else:
-        print(dump_yaml(config), end="")
+        show(dump_yaml(config).removesuffix("\n"))
 
 
 def _explain(options: Namespace) -> None:
     from raylm.config.reference import explain_setting
 
     text = explain_setting(options.key)
-    print(json.dumps(text) if options.json else text)
+    show(json.dumps(text) if options.json else text)
 
 
 def _print_schema(options: Namespace) -> None:
     path = locate_schema(options.kind)
-    print(json.dumps({"path": str(path)}) if options.json else f"# yaml-language-server: $schema={path}")
+    show(json.dumps({"path": str(path)}) if options.json else f"# yaml-language-server: $schema={path}")

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 import raylm
 from raylm.cli.arguments import Commands, add_command, add_settings
+from raylm.cli.output import show
 
 if TYPE_CHECKING:
     from raylm.ui.server.run import UiEndpoint
@@ -32,16 +33,17 @@ def _serve_ui(options: Namespace) -> None:
         shows_token = sys.stdout.isatty() and not options.json
         if not shows_token and token_file is None:
             private_file = cleanup.enter_context(tempfile.NamedTemporaryFile("w", prefix="raylm-ui-token-"))
-            print(page.token, file=private_file, flush=True)
+            private_file.write(f"{page.token}\n")
+            private_file.flush()
             token_file = private_file.name
         try:
             if options.json:
-                print(json.dumps({"url": page.url, "folder": page.folder, "token_file": token_file}), flush=True)
+                show(json.dumps({"url": page.url, "folder": page.folder, "token_file": token_file}))
             else:
-                print(_describe_page(page, None if shows_token else token_file), flush=True)
+                show(_describe_page(page, None if shows_token else token_file))
             page.wait()
         except KeyboardInterrupt:
-            print("stopping the web UI; training runs continue", file=sys.stderr)
+            show("stopping the web UI; training runs continue", file=sys.stderr)
 
 
 def _describe_page(page: "UiEndpoint", token_file: str | None) -> str:

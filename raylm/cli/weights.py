@@ -7,8 +7,9 @@ from argparse import SUPPRESS, Namespace
 
 import raylm
 from raylm.cli.arguments import Commands, StoreOnce, add_command, add_group, add_settings, format_override
+from raylm.cli.output import show
 from raylm.errors import ConfigError
-from raylm.utils.formatting import format_percent
+from raylm.utils.formatting import format_percent, quote_argument
 
 
 def add_vocabulary(commands: Commands) -> None:
@@ -46,23 +47,25 @@ def _extend(options: Namespace) -> None:
     for override in options.overrides:
         name, _, value = override.partition("=")
         if name == "tokens" and os.path.isfile(value):
-            raise ConfigError(override, "would add the file's name as a token.", f"Use --tokens-file {value}.")
+            raise ConfigError(
+                override, "would add the file's name as a token.", f"Use --tokens-file {quote_argument(value)}."
+            )
     if options.tokens_file:
         tokens = iterate_texts([SourceConfig(path=file, format="lines") for file in options.tokens_file])
         options.overrides.insert(0, format_override("tokens", list(tokens)))
     result = raylm.extend_vocabulary(options.config, options.overrides)
     if options.json:
-        print(json.dumps(dataclasses.asdict(result)))
+        show(json.dumps(dataclasses.asdict(result)))
         return
-    print(f"model           {result.output}")
-    print(f"new tokens      {result.tokens} given, {result.learned_tokens} learned, ids from {result.first_new_id}")
-    print(f"vocabulary size {result.vocab_size} (before: {result.vocab_size_before})")
+    show(f"model           {result.output}")
+    show(f"new tokens      {result.tokens} given, {result.learned_tokens} learned, ids from {result.first_new_id}")
+    show(f"vocabulary size {result.vocab_size} (before: {result.vocab_size_before})")
 
 
 def _list_optimizers(options: Namespace) -> None:
     from raylm.optim.listing import format_optimizer_table, list_optimizers
 
-    print(json.dumps(list_optimizers()) if options.json else "\n".join(format_optimizer_table()))
+    show(json.dumps(list_optimizers()) if options.json else "\n".join(format_optimizer_table()))
 
 
 def _merge(options: Namespace) -> None:
@@ -71,9 +74,9 @@ def _merge(options: Namespace) -> None:
         raise ConfigError("raylm adapter merge", "takes one adapter.", remedy)
     result = raylm.merge_adapter(options.adapter, options.output, base=options.base, dtype=options.dtype)
     if options.json:
-        print(json.dumps(dataclasses.asdict(result)))
+        show(json.dumps(dataclasses.asdict(result)))
         return
-    print(f"model           {result.output} ({result.dtype})")
-    print(f"base            {result.base}")
+    show(f"model           {result.output} ({result.dtype})")
+    show(f"base            {result.base}")
     if result.kept_ratio is not None:
-        print(f"keeps           {format_percent(result.kept_ratio)} of the fine-tuning update")
+        show(f"keeps           {format_percent(result.kept_ratio)} of the fine-tuning update")

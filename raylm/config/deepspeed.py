@@ -8,7 +8,6 @@ use instead. Only keys from a fixed list reach DeepSpeed, because others would c
 import json
 import logging
 import re
-import shlex
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -19,6 +18,7 @@ from raylm.config.train import TrainConfig
 from raylm.config.trainer import DeepspeedConfig
 from raylm.errors import ConfigError
 from raylm.storage.urls import to_local_path
+from raylm.utils.formatting import format_command
 
 logger = logging.getLogger(__name__)
 
@@ -388,6 +388,6 @@ def _translate_hyperparameters(
 
 def _format_settings(settings: Mapping[str, JsonValue]) -> str:
     """Returns settings as command-line overrides."""
-    return shlex.join(
+    return format_command(
         f"{key}={value if isinstance(value, str) else json.dumps(value)}" for key, value in settings.items()
     )

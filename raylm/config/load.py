@@ -41,6 +41,7 @@ from raylm.errors import ConfigError, SettingFault, join_names
 from raylm.storage.filesystem import get_scheme
 from raylm.storage.urls import hide_secrets, to_local_path
 from raylm.stored.reader import update_names
+from raylm.utils.formatting import quote_argument
 
 logger = logging.getLogger(__name__)
 
@@ -218,7 +219,9 @@ def _name_first_argument(config_class: type[BaseConfig], path: str, overrides: S
     key = qualify_name(config_class, name, path)
     shown = hide_secrets(path)
     if name == "model" and DATA_FILE.search(path):
-        raise ConfigError(shown, "is not a model or a YAML file.", f"If it's a dataset, write data={shown}.")
+        raise ConfigError(
+            shown, "is not a model or a YAML file.", f"If it's a dataset, write data={quote_argument(shown)}."
+        )
     changes = [change for layer in overrides for change in _list_changes(config_class, layer)]
     if any(key in flatten_sections(config_class, change) for change in changes):
         remedy = "Remove one of them, or write data=… if it's a dataset."

@@ -35,7 +35,7 @@ from raylm.runs.metrics import METRICS_FILE, JsonLine, JsonlTail
 from raylm.runs.run_dir import RunDir
 from raylm.utils.activity import listen_to_activity
 from raylm.utils.display import ProgressLine, draw_in_notebook, is_notebook, shorten_paths
-from raylm.utils.formatting import format_duration, format_speed
+from raylm.utils.formatting import escape_controls, format_duration, format_speed
 from raylm.utils.silence import reset_silence
 
 if TYPE_CHECKING:
@@ -95,7 +95,7 @@ def show_progress(
             is_last = stop.wait(POLL_S)
             phase, lines, phase_interval_s, is_repeat = get_lines()
             show = draw or partial(log, phase, phase_interval_s or interval_s, is_repeat)
-            show(list(map(_shorten_paths, lines)), is_last)
+            show(list(map(_prepare_line, lines)), is_last)
             if is_last:
                 return
 
@@ -175,8 +175,10 @@ def _add_elapsed(line: ProgressLine, elapsed_s: float) -> ProgressLine:
     return replace(line, details=f"{line.details}  {format_duration(elapsed_s)} elapsed".lstrip())
 
 
-def _shorten_paths(line: ProgressLine) -> ProgressLine:
-    return replace(line, label=shorten_paths(line.label), details=shorten_paths(line.details))
+def _prepare_line(line: ProgressLine) -> ProgressLine:
+    label = escape_controls(shorten_paths(line.label))
+    details = escape_controls(shorten_paths(line.details))
+    return replace(line, label=label, details=details)
 
 
 class RunProgress:

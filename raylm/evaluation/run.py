@@ -49,6 +49,7 @@ from raylm.runs.resolve import resolve_models
 from raylm.storage.filesystem import as_data_error, format_path
 from raylm.storage.remote_path import AnyPath, make_folder, parse_path, to_location
 from raylm.utils.display import ReadableResult, shorten_paths
+from raylm.utils.formatting import escape_controls
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -111,7 +112,7 @@ class EvaluationResult(ReadableResult):
         notes = self.near_duplicates.format_notes(with_examples=True)
         notes = [shorten_paths(note) for note in notes]
         paths = [f"results: {' '.join(self.folders.values())}", f"report: {self.report}"]
-        return "\n".join([table, *notes, *format_answers(self.answers), *map(shorten_paths, paths)])
+        return escape_controls("\n".join([table, *notes, *format_answers(self.answers), *map(shorten_paths, paths)]))
 
 
 def run_evaluation(explicit: EvaluateConfig) -> EvaluationResult:

@@ -3,7 +3,6 @@ system prompt."""
 
 import json
 import logging
-import shlex
 from contextlib import suppress
 
 from raylm.cluster.ray_jobs import check_outlasts_job, warn_about_job_files
@@ -27,6 +26,7 @@ from raylm.storage.absolute_paths import make_path_absolute
 from raylm.storage.filesystem import get_scheme, join_url, with_key
 from raylm.storage.remote_path import AnyPath
 from raylm.user_code.imports import is_object_name
+from raylm.utils.formatting import quote_argument
 
 logger = logging.getLogger(__name__)
 
@@ -72,7 +72,7 @@ def choose_output(config: EvaluateConfig, explicit: EvaluateConfig, model: Resol
         has_own_inputs = has_own_model or explicit.task_data or explicit.system or explicit.judge or explicit.rewards
         if has_other_rows or has_own_tasks or has_own_inputs:
             message = "The results stay on this machine, since they may contain text from outside the run's bucket. "
-            logger.warning("%sTo store them with the run, set output=%s.", message, shlex.quote(uri))
+            logger.warning("%sTo store them with the run, set output=%s.", message, quote_argument(uri))
         else:
             try:
                 check_uploads(parse_output(uri))
@@ -127,7 +127,7 @@ def _suggest_rewards(sources: RewardSources) -> str:
         return "Add rewards=file.py:name (in Python, the functions themselves)."
     sections = [source.model_dump(mode="json", exclude_defaults=True) for source in sources]
     value = json.dumps([section if len(section) > 1 else section["path"] for section in sections])
-    return f"If you trust the run's own, add rewards={shlex.quote(value)}"
+    return f"If you trust the run's own, add rewards={quote_argument(value)}"
 
 
 def _add_validation_set(config: EvaluateConfig, run: TrainConfig | None) -> EvaluateConfig:

@@ -1,7 +1,6 @@
 """`raylm export --gguf`: finds the model and chooses the data type. gguf_writer.py writes the file."""
 
 import logging
-import shlex
 import sys
 from dataclasses import dataclass
 from pathlib import Path
@@ -15,6 +14,7 @@ from raylm.runs.outputs import stage_output
 from raylm.runs.resolve import resolve_model
 from raylm.storage.remote_path import AnyPath, read_file_size, to_location
 from raylm.utils.display import ReadableResult
+from raylm.utils.formatting import format_command
 
 logger = logging.getLogger(__name__)
 
@@ -72,7 +72,7 @@ def _suggest_check(model: str, file: Path, gguf_type: str) -> str:
     return (
         f"Quantizing to {gguf_type} can erase a small fine-tuning update. To check, run these in two terminals, "
         f"and choose a more precise type if the original is better (docs/exports.md):\n"
-        f"  {shlex.join(serve)}\n  {shlex.join(evaluate)}"
+        f"  {format_command(serve)}\n  {format_command(evaluate)}"
     )
 
 
@@ -95,4 +95,4 @@ def _suggest_converter(model: str, file: Path, gguf_type: str) -> str:
         ]
     else:
         commands.append([*convert, "--outfile", str(file), "--outtype", gguf_type])
-    return "\n  ".join(["Use llama.cpp's converter, which supports more models:", *map(shlex.join, commands)])
+    return "\n  ".join(["Use llama.cpp's converter, which supports more models:", *map(format_command, commands)])

@@ -29,6 +29,7 @@ from raylm.models.resolved import ResolvedModel
 from raylm.runs.resolve import resolve_model, resolve_models
 from raylm.storage.absolute_paths import make_yaml_absolute
 from raylm.storage.remote_path import to_location
+from raylm.utils.formatting import quote_argument
 
 MAX_SMALL_REQUESTS = 64
 MAX_SMALL_TOKENS = MAX_SMALL_REQUESTS * AUTO_MAX_TOKENS
@@ -184,7 +185,7 @@ def locate_engine(config: InferenceConfig) -> EnginePlan:
             ancestors=tuple(dict.fromkeys((*added.ancestors, *model.ancestors))),
         )
     path = model.weights or model.base
-    remedy = f"Pass its base as the model, with adapter={model.adapter}."
+    remedy = f"Pass its base as the model, with adapter={quote_argument(model.adapter)}."
     if path is None:
         raise ModelError(str(model.adapter), "is an adapter whose base model is unknown or has changed.", remedy)
     if not (model.weights or config.adapter):

@@ -1,10 +1,10 @@
 """What a model's name stands for. `resolve_model` in runs/resolve.py builds these values."""
 
-import shlex
 from dataclasses import dataclass
 
 from raylm.errors import ModelError
 from raylm.storage.filesystem import format_path, get_scheme
+from raylm.utils.formatting import format_command
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,7 +60,7 @@ class ResolvedModel:
         if self.weights is None:
             adapter = str(self.adapter)
             output = "merged" if get_scheme(adapter) else f"{adapter.rstrip('/')}-merged"
-            command = shlex.join(["raylm", "adapter", "merge", adapter, "--output", output])
+            command = format_command(["raylm", "adapter", "merge", adapter, "--output", output])
             remedy = f"Merge it first, then use the merged folder: {command}"
             raise ModelError(format_path(self.name), "is an adapter, not a complete model.", remedy)
         return self.weights

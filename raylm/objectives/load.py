@@ -38,6 +38,7 @@ from raylm.models.rope import depends_on_batch
 from raylm.objectives.module import LossModule
 from raylm.objectives.probe import ModelProbe, PackingError, Verdict
 from raylm.objectives.roles import POLICY, REWARD_MODEL, TEACHER, ModelUse, make_teacher_use
+from raylm.utils.formatting import quote_argument
 
 if TYPE_CHECKING:
     from transformers import PretrainedConfig, PreTrainedModel
@@ -100,7 +101,8 @@ def check_classifier(use: ModelUse) -> "PretrainedConfig":
     labels = list(model_config.id2label.values())
     if use.label not in labels and (use.label or len(labels) > 1):
         problem = f"has no label {use.label}." if use.label else "is a classifier with several labels."
-        fix = f"Write it as rewards.path={path} rewards.label=NAME" if use.role is REWARD_MODEL else "Set label=NAME"
+        settings = f"rewards.path={quote_argument(path)} rewards.label=NAME"
+        fix = f"Write it as {settings}" if use.role is REWARD_MODEL else "Set label=NAME"
         raise ModelError(path, problem, f"{fix}, where NAME is the label to reward: {join_names(labels)}.")
     return model_config
 

@@ -5,7 +5,7 @@ settings, on another machine, or from another run. Cards get published, so they 
 """
 
 import json
-import shlex
+import re
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
@@ -24,7 +24,7 @@ from raylm.runs.parents import use_originals
 from raylm.runs.run_dir import RunDir
 from raylm.storage.files import write_atomically
 from raylm.storage.urls import hide_folders, hide_secrets
-from raylm.utils.formatting import format_count, format_value
+from raylm.utils.formatting import escape_controls, format_command, format_count, format_value
 
 _PACKAGES = ("raylm", "torch", "transformers", "peft")
 _RESULTS = ("train/loss", "train/accuracy", "train/reward")
@@ -49,23 +49,23 @@ def write_model_card(config: TrainConfig, run: RunDir, folder: Path, meta: Check
     host = describe_host()
     sections = {
         "Data": list(dict.fromkeys(map(_describe_dataset, datasets))),
-        "Results": [f"- `{key}`: {format_value(value)}" for key, value in results.items()],
+        "Results": [f"- {_format_code(key)}: {format_value(value)}" for key, value in results.items()],
         "Versions": [f"- {name} {host[name]}" for name in _PACKAGES if name in host],
         "How to reproduce": ["\n\n".join(_describe_attempts(meta.attempts, meta.step))] if meta.attempts else [],
     }
-    name = config.metrics.run_name or run.path.name
-    revision = f", revision {model.revision}" if model.revision else ""
+    name = _format_name(config.metrics.run_name or run.path.name)
+    revision = f", revision {_format_name(model.revision)}" if model.revision else ""
     text = f"---\n{card_data.to_yaml().strip()}\n---\n\n# {name}\n\n"
-    text += f"{hide_folders(model.path)}{revision}, after {format_count(meta.step, 'step')}.\n"
+    text += f"{_format_name(hide_folders(model.path))}{revision}, after {format_count(meta.step, 'step')}.\n"
     text += "".join(f"\n## {title}\n\n{chr(10).join(lines)}\n" for title, lines in sections.items() if lines)
     write_atomically(folder / "README.md", sign_card(text))
 
 
 def _describe_dataset(dataset: DatasetRecord) -> str:
     rows = "streamed in windows" if dataset.num_rows is None else format_count(dataset.num_rows, "row")
-    version = f"digest `{dataset.digest}`" if dataset.digest else "version unknown"
+    version = f"digest {_format_code(dataset.digest)}" if dataset.digest else "version unknown"
     origin = " (snapshot of a Python object)" if find_digest(dataset.path) else ""
-    return f"- {hide_folders(dataset.path)}{origin}: {rows}, {version}"
+    return f"- {_format_name(hide_folders(dataset.path))}{origin}: {rows}, {version}"
 
 
 def _describe_attempts(attempts: Sequence[Attempt], step: int) -> Iterator[str]:
@@ -85,7 +85,9 @@ def _describe_attempt(attempt: Attempt, previous: Attempt | None) -> Iterator[st
     settings = _select_public_settings(attempt)
     if previous is None:
         yield "`raylm train run.yaml`, with this `run.yaml`:"
-        yield f"```yaml\n{to_yaml(settings).strip()}\n```"
+        recipe = to_yaml(settings).strip()
+        fence = _choose_backticks(recipe, minimum=3)
+        yield f"{fence}yaml\n{recipe}\n{fence}"
     else:
         previous_settings = _select_public_settings(previous)
         defaults = hide_folders(hide_secrets(flatten_settings(attempt.load_config())))
@@ -97,8 +99,8 @@ def _describe_attempt(attempt: Attempt, previous: Attempt | None) -> Iterator[st
         overrides = [
             f"{key}={value if isinstance(value, str) else json.dumps(value)}" for key, value in changed.items()
         ]
-        arguments = shlex.join(["training.resume=auto", *overrides])
-        yield f"Resumed from step {attempt.first_step} with `{arguments}`."
+        arguments = format_command(["training.resume=auto", *overrides])
+        yield f"Resumed from step {attempt.first_step} with {_format_code(arguments)}."
     if not previous and list_object_names(settings):
         yield "Values that begin with `python:` were Python objects. Pass them to `raylm.train` to reproduce the run."
     if previous:
@@ -113,3 +115,21 @@ def _select_public_settings(attempt: Attempt) -> dict[str, Any]:
     settings: dict[str, Any] = hide_folders(hide_secrets(changed))
     settings["data.date"] = config.data.date.isoformat()  # the default is the current day
     return settings
+
+
+def _format_name(name: str) -> str:
+    """Returns a name as Markdown, in a code span if it has anything that a renderer might interpret."""
+    return name if re.fullmatch(r"[^\W_]+([-_./ ][^\W_]+)*", name) else _format_code(name)
+
+
+def _format_code(text: str) -> str:
+    """Returns a code span. It stays on one line, since a new line could start a heading or an HTML block."""
+    line = escape_controls(text).replace("\n", "\\n")
+    backticks = _choose_backticks(line, minimum=1)
+    padding = " " if "`" in line else ""  # Markdown removes it
+    return f"{backticks}{padding}{line}{padding}{backticks}"
+
+
+def _choose_backticks(text: str, *, minimum: int) -> str:
+    """Returns a delimiter that nothing in the text can close."""
+    return "`" * max([minimum, *(len(run) + 1 for run in re.findall("`+", text))])

@@ -1,7 +1,6 @@
 """Renders a run's report.html, and the sections below the charts in the web UI."""
 
 import math
-import shlex
 import time
 from collections.abc import Sequence
 from contextlib import suppress
@@ -44,7 +43,7 @@ from raylm.runs.storage import open_existing_run
 from raylm.runs.untrusted import read_rollout_table
 from raylm.storage.files import write_atomically
 from raylm.storage.remote_path import copy_file
-from raylm.utils.formatting import format_duration
+from raylm.utils.formatting import format_duration, quote_argument
 
 NUM_OUTLIERS = 5
 _MAX_EVALUATIONS = 50
@@ -133,7 +132,7 @@ def render_run_details(run_dir: Path, *, linked_name: str = "", uri: str | None 
         has_more_evaluations=len(evaluations) > _MAX_EVALUATIONS,
         evaluation_columns={"step": "step", **{key: key for key in sorted(eval_keys)}},
         evaluation=read_run_evaluation(run),
-        quoted_path=shlex.quote(str(run.store)),
+        quoted_path=quote_argument(run.store),
         has_held_out_rows=(run_dir / HELD_OUT_FILE).is_file(),
         rollouts=_read_rollouts(run),
         outlier_rows=_tabulate_outliers(run) if config and not config.objective.is_online else [],

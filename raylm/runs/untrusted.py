@@ -3,7 +3,6 @@
 A run's stored `trust_remote_code` records what its author allowed. Only the person running a command can allow it now.
 """
 
-import shlex
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -16,6 +15,7 @@ from raylm.runs.run_dir import RunDir
 from raylm.storage.arrow_tables import PICKLES_PROBLEM, has_pickles
 from raylm.storage.endpoints import explain_unnamed, is_named
 from raylm.storage.remote_path import AnyPath, to_location
+from raylm.utils.formatting import format_command
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -50,7 +50,7 @@ def replace_model_trust(config: TrainConfig, run: RunDir, command: str, *, trust
     if trust_remote_code or not model.trust_remote_code:
         return config
     if needs_own_code(resolve_model_folder(model.path, needs_weights=False), model.revision):
-        words = shlex.join(["raylm", command, str(run.store), "--trust-remote-code"])
+        words = format_command(["raylm", command, str(run.store), "--trust-remote-code"])
         remedy = f"If you trust that code, run `{words}` {_IN_PYTHON}."
         raise RunDirError(str(run.store), f"needs the Python code that comes with {model.path}.", remedy)
     return config.replace({"model.trust_remote_code": False})

@@ -2,7 +2,6 @@
 
 import logging
 import os
-import shlex
 import ssl
 from collections.abc import Sequence
 from dataclasses import replace
@@ -21,7 +20,7 @@ from raylm.models.files.export_record import find_record
 from raylm.models.files.folder import read_config_json
 from raylm.runs.resolve import resolve_model
 from raylm.serving.templates import describe_template_mismatch
-from raylm.utils.formatting import format_count, format_gib
+from raylm.utils.formatting import format_command, format_count, format_gib
 from raylm.utils.sockets import bind_port
 
 logger = logging.getLogger(__name__)
@@ -87,7 +86,9 @@ def _suggest_smaller_form(args: ModelArgs, room: float, *, has_bf16: bool) -> st
             "engine.quantization": quantization,
             "rope": args.rope and args.rope.model_dump_json(exclude_defaults=True),
         }
-        command = shlex.join(["raylm", "serve", path, *(f"{key}={value}" for key, value in settings.items() if value)])
+        command = format_command(
+            ["raylm", "serve", path, *(f"{key}={value}" for key, value in settings.items() if value)]
+        )
         if quantization and not find_spec("vllm_bnb_plugin"):
             command = f"{_INSTALL_PLUGIN} && {command}"
         return f"This form of it fits: {command}"

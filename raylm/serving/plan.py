@@ -9,7 +9,6 @@ import hashlib
 import logging
 import math
 import re
-import shlex
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from typing import Any
@@ -58,6 +57,7 @@ from raylm.serving.lora.checks import resolve_adapters
 from raylm.serving.middleware.admission import AdmissionSettings, load_admission_settings
 from raylm.serving.middleware.api_keys import KEY_VARIABLE, NO_KEY
 from raylm.storage.urls import LOOPBACK
+from raylm.utils.formatting import format_command
 from raylm.version import __version__
 
 logger = logging.getLogger(__name__)
@@ -134,7 +134,7 @@ class ServePlan(_Planned):
                 "replicas": model.args.model_dump(mode="json")["num_replicas"],
                 "num_cpus": model.args.num_cpus,
                 "num_gpus": model.num_gpus,
-                "vllm": shlex.join(_build_local_argv(model)),
+                "vllm": format_command(_build_local_argv(model)),
             }
             for model in self.models
         ]

@@ -3,7 +3,6 @@
 import json
 import logging
 import os
-import shlex
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
@@ -39,6 +38,7 @@ from raylm.serving.status import (
     wait_for_application,
 )
 from raylm.utils.display import ReadableResult
+from raylm.utils.formatting import quote_argument
 from raylm.utils.silence import log_when_silent
 
 logger = logging.getLogger(__name__)
@@ -179,7 +179,7 @@ def make_curl_command(args: ModelArgs, key_file: str | None, url: str, model: st
         path = "v1/chat/completions"
         body = {"model": model, "messages": messages, "max_tokens": 64}
     header = _make_authorization_option(key_file)
-    return f"curl {url}/{path} -H 'content-type: application/json'{header} -d {shlex.quote(json.dumps(body))}"
+    return f"curl {url}/{path} -H 'content-type: application/json'{header} -d {quote_argument(json.dumps(body))}"
 
 
 def _check_application_is_new(plan: ServePlan) -> None:
@@ -232,7 +232,7 @@ def _make_authorization_option(key_file: str | None) -> str:
     if key_file == NO_KEY:
         key_file = None
     if key_file and not key_file.endswith((".yaml", ".yml")):  # a YAML file lists several keys
-        key = f"$(head -n 1 {shlex.quote(key_file)})"
+        key = f"$(head -n 1 {quote_argument(key_file)})"
     elif key_file or os.environ.get(KEY_VARIABLE):
         key = f"${KEY_VARIABLE}"
     else:

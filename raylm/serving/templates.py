@@ -1,13 +1,13 @@
 """Checks that a server's chat template, system prompt and image options match a model's or adapter's training run."""
 
 import json
-import shlex
 
 from raylm.config.serving import ModelArgs
 from raylm.engines.tool_parsers import find_tokenizer_folder, read_chat_template
 from raylm.models.files.export_record import ExportRecord, digest_template, find_record
 from raylm.models.files.folder import read_config_json, resolve_model_folder
 from raylm.models.template_defaults import find_default_system
+from raylm.utils.formatting import quote_argument
 
 
 def describe_template_mismatch(args: ModelArgs, record: ExportRecord | None, where: str) -> str | None:
@@ -41,5 +41,5 @@ def describe_image_mismatch(args: ModelArgs, record: ExportRecord | None, where:
     served = base.image_processor | (args.engine.get("mm_processor_kwargs") or {})
     if record.image_processor.items() <= served.items():
         return None
-    setting = shlex.quote(f"engine.mm_processor_kwargs={json.dumps(record.image_processor)}")
+    setting = quote_argument(f"engine.mm_processor_kwargs={json.dumps(record.image_processor)}")
     return f"{where} was trained with different image processor options from the server's. Set {setting}."

@@ -7,7 +7,6 @@ instead, the same command could produce different servers.
 
 import json
 import re
-import shlex
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 
@@ -21,6 +20,7 @@ from raylm.serving.middleware.api_keys import KEY_VARIABLE
 from raylm.serving.plan import PlannedModel, ServePlan
 from raylm.serving.status import OWN_APPLICATION_REMEDY
 from raylm.storage.urls import hide_secrets
+from raylm.utils.formatting import quote_argument
 
 _MODEL_SETTINGS = ModelArgs.model_fields.keys() - {"name", "aliases"}
 """Settings compared per model. Names are compared across all models instead, because they can move between models."""
@@ -176,4 +176,4 @@ def _describe_loss(subject: str, key: str, value: object, entry: str = "", *, se
 def _format_override(key: str, value: object) -> str:
     """Returns a setting as it's typed in a shell. Text is quoted if YAML could read it as something else."""
     is_plain = isinstance(value, str) and re.fullmatch(r"[A-Za-z/][\w./:-]*", value) and yaml.safe_load(value) == value
-    return shlex.quote(f"{key}={value if is_plain else json.dumps(value, ensure_ascii=False)}")
+    return quote_argument(f"{key}={value if is_plain else json.dumps(value, ensure_ascii=False)}")

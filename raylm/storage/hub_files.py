@@ -29,7 +29,7 @@ from raylm.storage.hub_client import (
     retry_request,
 )
 from raylm.storage.parquet_stream import ParquetStream
-from raylm.utils.formatting import format_gib
+from raylm.utils.formatting import format_command, format_gib
 
 if TYPE_CHECKING:
     from huggingface_hub import RepoFile
@@ -114,8 +114,9 @@ def prepare_dataset(paths: Sequence[str]) -> None:
         if is_offline_mode():
             repository = split_hub_url(where)[0]
             pattern = os.path.commonprefix([split_hub_url(url)[1] for url in streamed])  # noqa: RUF071
-            options = f"--repo-type dataset --revision {get_commit(streamed[0])} --include '{pattern}*'"
-            raise DataError(where, problem, f"Unset HF_HUB_OFFLINE, or first run `hf download {repository} {options}`.")
+            options = ["--repo-type", "dataset", "--revision", str(get_commit(streamed[0])), "--include", f"{pattern}*"]
+            command = format_command(["hf", "download", repository, *options])
+            raise DataError(where, problem, f"Unset HF_HUB_OFFLINE, or first run `{command}`.")
         log_once(f"{where} {problem}")
 
 

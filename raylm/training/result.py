@@ -1,7 +1,7 @@
 """Finishes a run: writes its last event and report, and builds the result that `raylm.train` returns."""
 
+import json
 import logging
-import shlex
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
@@ -26,7 +26,7 @@ from raylm.storage.urls import hide_secrets
 from raylm.trainer.job import WorkerResult
 from raylm.training.resume.point import format_output
 from raylm.utils.display import ReadableResult, shorten_paths
-from raylm.utils.formatting import format_labeled
+from raylm.utils.formatting import format_command, format_labeled, quote_argument
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -111,11 +111,11 @@ class TrainResult(ReadableResult):
                 rows.append(("exported step", f"{self.exported_step} of {self.steps}: the best (checkpoint.metric)"))
             rows.append(("try it", self._suggest_use(folder, for_shell)))
         if self.export_dir and self.can_evaluate:
-            command = shlex.join(["raylm", "evaluate", folder])
-            rows.append(("evaluate it", command if for_shell else f'raylm.evaluate("{folder}")'))
+            command = format_command(["raylm", "evaluate", folder])
+            rows.append(("evaluate it", command if for_shell else f"raylm.evaluate({_quote_for_python(folder)})"))
         if self.best_step not in (None, self.steps, self.exported_step):
-            command = shlex.join(["raylm", "export", folder, "--step", "best"])
-            call = f'raylm.export("{folder}", "best")'
+            command = format_command(["raylm", "export", folder, "--step", "best"])
+            call = f'raylm.export({_quote_for_python(folder)}, "best")'
             rows.append(("best step", f"{self.best_step} of {self.steps}"))
             rows.append(("to export it", command if for_shell else call))
         if self.stopped:
@@ -127,19 +127,23 @@ class TrainResult(ReadableResult):
     def _suggest_use(self, folder: str, for_shell: bool) -> str:
         if not for_shell:
             if self.is_reward_model:
-                return f'raylm.score("{folder}", data="FILE", output="scores.jsonl")'
-            return f'raylm.chat("{folder}", "Hello")'
+                return f'raylm.score({_quote_for_python(folder)}, data="FILE", output="scores.jsonl")'
+            return f'raylm.chat({_quote_for_python(folder)}, "Hello")'
         if self.is_reward_model:
-            return shlex.join(["raylm", "score", folder, "data=FILE", "output=scores.jsonl"])
-        return shlex.join(["raylm", "chat", folder])
+            return format_command(["raylm", "score", folder, "data=FILE", "output=scores.jsonl"])
+        return format_command(["raylm", "chat", folder])
 
     def _suggest_resume(self, folder: str, for_shell: bool) -> str:
         """Returns how to resume. config.yaml can't be used if it's in object storage, or the run had Python objects."""
         if not for_shell:
-            return f'repeat the call with output="{self.output}", resume="auto"'
+            return f'repeat the call with output={_quote_for_python(self.output)}, resume="auto"'
         if get_scheme(folder):
-            return f"repeat the command with output={shlex.quote(self.output)} resume=auto"
-        return shlex.join(["raylm", "train", f"{folder}/{CONFIG_FILE}", "resume=auto"])
+            return f"repeat the command with output={quote_argument(self.output)} resume=auto"
+        return format_command(["raylm", "train", f"{folder}/{CONFIG_FILE}", "resume=auto"])
+
+
+def _quote_for_python(text: str) -> str:
+    return json.dumps(text, ensure_ascii=False)
 
 
 def report_run(run: RunDir, result: WorkerResult, exported: "ExportResult | None") -> TrainResult:

@@ -32,6 +32,7 @@ from raylm.tuning.trainable import TrialDivergedError, TrialFailedError
 from raylm.tuning.trial_configs import TrialConfigs
 from raylm.tuning.trials import TRIAL_FILE, Trial, TuneResult, find_best, read_trials, write_trial
 from raylm.utils.display import ProgressLine
+from raylm.utils.formatting import quote_argument
 from raylm.version import __version__
 
 logger = logging.getLogger(__name__)
@@ -265,7 +266,7 @@ class TrialRecorder(JsonLoggerCallback):
         pending = [trial for trial in trials if trial.status == TuneTrial.PENDING]
         needed = pending[0].placement_group_factory.required_resources if pending else {}
         resources = {name: needed[name] for name in ("CPU", "GPU") if name in needed}
-        remedy = f"Then continue with raylm sweep --resume {self.configs.dir}."
+        remedy = f"Then continue with raylm sweep --resume {quote_argument(self.configs.dir)}."
         return Demand("trial", 1, resources, self.cluster.placement, "resources", remedy)
 
     def _is_over(self) -> bool:

@@ -4,7 +4,7 @@ import csv
 import io
 import json
 import logging
-import shlex
+import re
 from collections import Counter
 from collections.abc import Collection
 from contextlib import suppress
@@ -35,7 +35,7 @@ from raylm.tuning.sweep_dir import SweepDir
 from raylm.tuning.trial_configs import TrialConfigs
 from raylm.tuning.trials import Trial, TrialReport, describe_states, find_best, rank_trials
 from raylm.utils.display import ReadableResult, shorten_paths
-from raylm.utils.formatting import align_columns, format_labeled
+from raylm.utils.formatting import align_columns, format_labeled, quote_argument
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -51,6 +51,9 @@ _FORGETTING = (
     "the validation set doesn't show."
 )
 _GENERAL_TASKS = "tasks=arc_easy,piqa"
+_FORMULA = r"(?=['\s]*[-+=@])(?![-+][\d.]+(?:[eE][-+]?\d+)?\Z)"
+"""Matches before text that a spreadsheet would run, which a signed number isn't. Such text gets an apostrophe in
+results.csv, even if it already starts with one, so removing one always restores it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -122,8 +125,10 @@ class SweepResult(ReadableResult):
         """One row per trial, best first, read from results.csv (docs/sweeps.md)."""
         import pandas as pd
 
+        file = io.BytesIO(parse_path(self.results).read_bytes())
         # By default, pandas would read a value such as `None` as missing.
-        return pd.read_csv(io.BytesIO(parse_path(self.results).read_bytes()), keep_default_na=False, na_values=[""])
+        table = pd.read_csv(file, keep_default_na=False, na_values=[""], float_precision="round_trip")
+        return table.map(_restore_formula)
 
     def __str__(self) -> str:
         lines = []
@@ -141,8 +146,8 @@ class SweepResult(ReadableResult):
             if get_scheme(self.sweep_dir):  # a config file has to be local
                 rows.append(("its settings", str(self.best_config)))
             else:
-                rows.append(("train it again", f"raylm train {self.best_config}"))
-        sweep = shlex.quote(self.sweep_dir)
+                rows.append(("train it again", f"raylm train {quote_argument(self.best_config)}"))
+        sweep = quote_argument(self.sweep_dir)
         if self.export_dir:
             rows.append(("serve it", f"raylm serve {sweep}"))
         if self.export_dir and self.is_above_default:
@@ -163,9 +168,9 @@ def finish_sweep(configs: TrialConfigs, trials: Collection[Trial], *, interrupte
             trial.drop_reports_after(retry(find_newest_step, sweep_dir.locate_trial(trial.number).checkpoints))
     rows = [_build_row(configs, trial) for trial in rank_trials(trials, configs.metric, mode)]
     text = io.StringIO()
-    writer = csv.DictWriter(text, rows[0] if rows else ["trial"], lineterminator="\n")
+    writer = csv.DictWriter(text, rows[0] if rows else ["trial"])  # with only \n as the line end, \r wouldn't be quoted
     writer.writeheader()
-    writer.writerows(rows)
+    writer.writerows({key: _escape_formula(value) for key, value in row.items()} for row in rows)
     write_atomically(sweep_dir.path / RESULTS_FILE, text.getvalue())
     results = sweep_dir.upload(sweep_dir.path / RESULTS_FILE)
     prune_trials(configs, trials)
@@ -254,7 +259,7 @@ def _export_best(run: RunDir, step: int, own_config: TrainConfig) -> bool:
             run_export(config, run, checkpoint)
     except Exception as error:  # the sweep's other results are still valid
         message = "The best checkpoint could not be exported: %s To try again: raylm export %s --step %d"
-        logger.warning(message, error, run.store, step, exc_info=not isinstance(error, RaylmError))
+        logger.warning(message, error, quote_argument(run.store), step, exc_info=not isinstance(error, RaylmError))
         return False
     return True
 
@@ -274,3 +279,11 @@ def _build_row(configs: TrialConfigs, trial: Trial) -> dict[str, object]:
         value = trial.settings.get(key)
         row[key] = json.dumps(value) if isinstance(value, list | dict | bool) else value
     return {**row, "reason": trial.reason}
+
+
+def _escape_formula(cell: object) -> object:
+    return f"'{cell}" if isinstance(cell, str) and re.match(_FORMULA, cell) else cell
+
+
+def _restore_formula(cell: object) -> object:
+    return cell[1:] if isinstance(cell, str) and re.match(f"'{_FORMULA}", cell) else cell

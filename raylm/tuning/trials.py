@@ -22,6 +22,7 @@ from raylm.storage.files import write_atomically
 from raylm.stored.changes import FORMAT
 from raylm.stored.reader import Stored, check_format
 from raylm.tuning.space import Settings, read_positive_number
+from raylm.utils.formatting import quote_argument
 from raylm.version import __version__
 
 TRIALS_FOLDER = "trials"
@@ -132,7 +133,7 @@ def write_trial(sweep_dir: Path, trial: Trial) -> None:
         (folder / MARKER).touch()
         write_atomically(folder / TRIAL_FILE, _TRIAL.adapter.dump_json(current, indent=1))
     except OSError as error:
-        remedy = f"Fix this, then continue with raylm sweep --resume {sweep_dir}."
+        remedy = f"Fix this, then continue with raylm sweep --resume {quote_argument(sweep_dir)}."
         raise RunDirError(str(folder), f"can't be written: {error.strerror}.", remedy) from None
 
 

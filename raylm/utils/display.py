@@ -9,7 +9,7 @@ import sys
 from collections.abc import Callable, Sequence
 from typing import Any, ClassVar
 
-from raylm.utils.formatting import align_columns, format_duration, unwrap_labeled
+from raylm.utils.formatting import align_columns, escape_controls, format_duration, unwrap_labeled
 
 details = logging.getLogger("raylm.details")
 """For messages that need no attention. During a run, they only go to its events.jsonl (console/worker_log.py)."""
@@ -100,7 +100,15 @@ def shorten_paths(text: str) -> str:
     return re.sub(rf"(?<![\w./:~-]){re.escape(folder)}/(?=[\w.])", "", text)
 
 
+def escape_log(text: str) -> str:
+    """Spells out the control characters of a log message or traceback. Drops the color that Ray gives a failed task."""
+    return escape_controls(re.sub(r"\x1b\[36m(ray::.*?)\x1b\[39m", r"\1", text))
+
+
 class _Formatter(logging.Formatter):
+    def format(self, record: logging.LogRecord) -> str:
+        return escape_log(super().format(record))
+
     def formatMessage(self, record: logging.LogRecord) -> str:
         text = shorten_paths(super().formatMessage(record))
         return unwrap_labeled(text) if self.usesTime() else text  # a wrapped line would have no timestamp

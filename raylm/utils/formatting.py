@@ -1,11 +1,47 @@
-"""Formats lists, counts, settings, times and tables for messages."""
+"""Formats lists, counts, settings, times, tables and shell commands for messages."""
 
+import json
 import re
+import shlex
 import textwrap
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterable, Sequence
 
 _LABEL_WIDTH = 16
 _TEXT_WIDTH = 80 - _LABEL_WIDTH
+_CONTROL = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f\ud800-\udfff]")
+"""All but tabs and newlines. Surrogates stand for the bytes of a file name that isn't UTF-8."""
+
+
+def escape_controls(text: str) -> str:
+    r"""Spells out the characters that a terminal would act on, such as `\u001b` for Escape.
+
+    The spelling is JSON's, so a JSON document keeps its values. Escaping twice changes nothing.
+    """
+    return _CONTROL.sub(lambda match: json.dumps(match[0])[1:-1], text)
+
+
+def format_command(words: Iterable[str]) -> str:
+    """Returns a command for the user to copy into a shell."""
+    return " ".join(map(quote_argument, words))
+
+
+def quote_argument(value: object) -> str:
+    r"""Returns a value as one word of a suggested command.
+
+    Control characters can't be copied from a terminal, so a word that has any is spelled like `$'a\011b'`, which Bash
+    and Zsh understand.
+    """
+    word = str(value)
+    if not _CONTROL.search(word) and "\t" not in word and "\n" not in word:
+        return shlex.quote(word)
+    return "$'" + "".join(map(_spell_for_shell, word)) + "'"
+
+
+def _spell_for_shell(character: str) -> str:
+    if character.isprintable() and character not in "'\\!":
+        return character
+    errors = "surrogateescape" if "\udc80" <= character <= "\udcff" else "surrogatepass"
+    return "".join(f"\\{byte:03o}" for byte in character.encode(errors=errors))
 
 
 def format_count(number: float, noun: str) -> str:
@@ -52,6 +88,7 @@ def format_speed(tokens_per_second: float) -> str:
 
 def align_columns(rows: Sequence[Sequence[str]]) -> list[str]:
     """Returns the rows of a table as lines of text with aligned columns."""
+    rows = [list(map(escape_controls, row)) for row in rows]
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     return ["  ".join(map(str.ljust, row, widths)).rstrip() for row in rows]
 
@@ -60,7 +97,8 @@ def format_labeled(rows: Sequence[tuple[str, str]]) -> str:
     """Returns each label beside its text, as in the summaries that commands print. Texts wrap at 80 columns, except for
     raylm's commands, which must survive being copied."""
     lines = []
-    for label, text in rows:
+    for label, value in rows:
+        text = escape_controls(value)
         parts = [text]
         if not text.startswith(("raylm ", "raylm.")):
             parts = textwrap.wrap(text, _TEXT_WIDTH, break_long_words=False, break_on_hyphens=False)

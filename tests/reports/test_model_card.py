@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 import yaml
 from huggingface_hub import ModelCard
+from markdown_it import MarkdownIt
 
 from raylm.cli.entry import main
 from raylm.config.load import load_config
@@ -76,6 +77,21 @@ def test_a_card_has_the_settings_of_each_attempt(tmp_path: Path) -> None:
     assert f"step 7 with `training.resume=auto training.max_steps=12 optimizer.weight_decay={default}`" in card.text
     assert "the code of training.callbacks has changed" in card.text
     assert "the weights after step 10 of 12" in card.text
+
+
+def test_names_and_prompts_stay_text_in_a_card(tmp_path: Path) -> None:
+    name = "`a` <img id=x> __v2__ [b](c)"
+    system = "Answer like this:\n```\n<img id=x>\n````\nBe brief."
+    settings = {"data.system": system, "metrics.run_name": name}
+    first = replace(attempt(0, settings), datasets=[DatasetRecord(f"{name}\n\n# d.csv", 3, "abc")])
+    card = card_of(tmp_path, 7, first, attempt(3, {**settings, "data.system": "`\n\n<img id=x>"}))
+    markdown = MarkdownIt()
+    assert not any(tag in markdown.render(card.text) for tag in ("<img", "<strong", "<a "))
+    blocks = markdown.parse(card.text)
+    (recipe,) = [block.content for block in blocks if block.type == "fence"]
+    assert yaml.safe_load(recipe)["data.system"] == system
+    spans = [part.content for block in blocks for part in block.children or [] if part.type == "code_inline"]
+    assert spans[:2] == [name, f"{name}\\n\\n# d.csv"]
 
 
 def test_a_card_names_the_learning_rate(tmp_path: Path) -> None:

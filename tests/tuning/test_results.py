@@ -1,9 +1,11 @@
 """The rows of results.csv, and the configuration in best.yaml."""
 
+import csv
 import dataclasses
 import errno
 import json
 import re
+import shlex
 import statistics
 from pathlib import Path
 from typing import Any
@@ -28,7 +30,7 @@ from raylm.storage.urls import hide_secrets
 from raylm.trainer.job import Resources
 from raylm.training.planning.hardware import Machines
 from raylm.tuning.datasets import SweepData
-from raylm.tuning.results import finish_sweep
+from raylm.tuning.results import SweepResult, finish_sweep
 from raylm.tuning.sweep_dir import SweepDir
 from raylm.tuning.trainable import RunningTrial
 from raylm.tuning.trial_configs import TrialConfigs
@@ -62,6 +64,27 @@ def test_the_table_has_exact_values_and_the_best_trial_first(mode: str, tmp_path
         [2, "stopped", sign * 2.0, 2, sign * 2.0, 2, 16, "", ""],
         [0, "failed", "", "", 0.5, 1, 8, "", "None"],
     ]
+
+
+def test_a_spreadsheet_finds_no_formula_in_the_table(tmp_path: Path) -> None:
+    formulas = ["=1+1", "+A1", "-1+A1", "@SUM(A1)", "\t=1", "'=1"]
+    others = ["'quoted'", "-1e-3", "a\r=1+1"]
+    reasons = [*formulas, *others]
+    loss = -0.00012345678901234567
+    trials = [Trial(number, {}, "failed", reason, make_reports([loss])) for number, reason in enumerate(reasons)]
+    result = finish_sweep(make_trial_configs(tmp_path), trials, interrupted=False)
+    with open(result.results, newline="") as file:
+        rows = list(csv.DictReader(file))
+    assert [row["reason"] for row in rows] == [*(f"'{text}" for text in formulas), *others]
+    assert {float(row["last_value"]) for row in rows} == {loss}
+    assert result.trials_dataframe["reason"].tolist() == reasons
+    assert set(result.trials_dataframe["last_value"]) == {loss}
+
+
+def test_the_command_to_train_again_survives_a_shell() -> None:
+    path = "ann's runs/best.yaml"
+    result = SweepResult("sweep", "eval/loss", "min", {}, "results.csv", False, best=0, value=1.0, best_config=path)
+    assert shlex.split(str(result).partition("train it again")[2]) == ["raylm", "train", path]
 
 
 @pytest.mark.parametrize(("mode", "step"), [("min", 1), ("max", 4)])

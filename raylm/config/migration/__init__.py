@@ -6,7 +6,6 @@ the tables in docs/migrating.md are generated from it.
 """
 
 import re
-import shlex
 from collections.abc import Mapping
 from functools import cache
 from pathlib import Path
@@ -14,6 +13,7 @@ from pathlib import Path
 import yaml
 
 from raylm.errors import ConfigError
+from raylm.utils.formatting import quote_argument
 
 TOOLS = ("Axolotl", "LLaMA-Factory", "TRL", "ms-swift")
 SETTING = re.compile(r"`([a-z]+(?:\.[a-z_]+)+)(?:=([^`]+))?`")
@@ -32,7 +32,7 @@ def refuse_cluster_file(tree: Mapping[str, object], path: str) -> None:
     """Raises ConfigError if a YAML file is meant for Ray's own commands or for Kubernetes."""
     for key, (kind, command) in _CLUSTER_FILES.items():
         if key in tree:
-            raise ConfigError(path, f"is a {kind}, not raylm's settings.", f"Run `{command} {shlex.quote(path)}`.")
+            raise ConfigError(path, f"is a {kind}, not raylm's settings.", f"Run `{command} {quote_argument(path)}`.")
 
 
 def refuse_other_tool(tree: Mapping[str, object], where: str) -> None:

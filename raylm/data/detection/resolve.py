@@ -211,7 +211,7 @@ def decide_columns(
     images = find_image_columns(unmapped, file.image_folder or file.path)
     has_image_key = any(collect_values(key, unmapped) for key in IMAGE_KEYS)
     if accepts_images and file.may_find_images and set(images).difference(IMAGE_KEYS):
-        nearest = select_nearest_images(images, rows)
+        nearest = [shlex.quote(name) for name in select_nearest_images(images, rows)]
         if len(nearest) > 1 and set(nearest).difference(IMAGE_KEYS) and accepts_images():
             remedy = f"Choose one with columns.images={nearest[0]}, or all with columns.images={','.join(nearest)}."
             raise DataError(format_path(file.path), "has several columns with images.", f"{remedy} {IGNORE_IMAGES}")
@@ -266,8 +266,8 @@ def _is_optional_link(name: str, rows: Rows) -> bool:
 
 def _report_links(name: str, path: str, *, skips_links: bool) -> None:
     if not skips_links:
-        problem = f"links to images in {name}, but its rows are complete without them."
-        raise DataError(format_path(path), problem, f"To use them, set columns.images={name}. {IGNORE_IMAGES}")
+        fix = f"To use them, set columns.images={shlex.quote(name)}. {IGNORE_IMAGES}"
+        raise DataError(format_path(path), f"links to images in {name}, but its rows are complete without them.", fix)
     warn_once(logger, f"{format_path(path)}: leaving out the image links in {name}.")
 
 

@@ -22,6 +22,7 @@ from raylm.cluster.ray_jobs import suggest_upload
 from raylm.errors import ModelError
 from raylm.models.files.licenses import LICENSE_FILES
 from raylm.storage import hub_client
+from raylm.utils.formatting import format_command
 
 Need = Literal["settings", "safetensors", "any weights"]
 """What a caller can't do without. Files other than weights are always downloaded if possible."""
@@ -108,9 +109,10 @@ def is_complete_snapshot(model: str, folder: Path, need: Need) -> bool:
 
 
 def _explain_failure(model: str, revision: str | None, error: ConnectionError) -> ModelError:
-    option = "" if revision in (None, find_downloaded_commit(model)) else f" --revision {revision}"
+    option = [] if revision in (None, find_downloaded_commit(model)) else ["--revision", str(revision)]
+    command = format_command(["hf", "download", model, *option])
     remedy = (
-        f"Check the folder or Hub ID (ORG/NAME). If this node is offline, run `hf download {model}{option}` on one "
+        f"Check the folder or Hub ID (ORG/NAME). If this node is offline, run `{command}` on one "
         "that's online, with the same HF_HOME. If only other nodes load the weights, you can leave them out "
         "(docs/troubleshooting.md#the-model-wont-download)."
     )

@@ -9,7 +9,6 @@ of other sizes, are incomplete and ignored.
 import contextlib
 import json
 import math
-import shlex
 import shutil
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
@@ -21,6 +20,7 @@ from raylm.storage.remote_path import AnyPath, PathT, RemotePath, to_location
 from raylm.stored.changes import FORMAT
 from raylm.stored.reader import Stored, check_format
 from raylm.utils.display import shorten_paths
+from raylm.utils.formatting import format_command, quote_argument
 from raylm.utils.threads import map_in_threads
 from raylm.version import __version__
 
@@ -143,7 +143,7 @@ def check_not_checkpoint(path: AnyPath) -> None:
     if path.parent.name == "checkpoints" and (meta := _read_if_complete(path)):
         run = path.parent.parent
         name = f"step-{meta['step']}"
-        output = shlex.quote(f"{run.name}-{name}" if isinstance(run, RemotePath) else shorten_paths(str(run / name)))
+        output = quote_argument(f"{run.name}-{name}" if isinstance(run, RemotePath) else shorten_paths(str(run / name)))
         remedy = f"Export it with `{format_export_command(run, meta['step'])} --output {output}`, then use {output}."
         raise ModelError(str(path), "is a checkpoint, not a model.", remedy)
 
@@ -151,7 +151,7 @@ def check_not_checkpoint(path: AnyPath) -> None:
 def format_export_command(run: AnyPath, step: int | str | None) -> str:
     """Returns the shell command that exports a step, or the run's default one."""
     options = [] if step is None else ["--step", str(step)]
-    return shlex.join(["raylm", "export", shorten_paths(to_location(run)), *options])
+    return format_command(["raylm", "export", shorten_paths(to_location(run)), *options])
 
 
 def prune_checkpoints(root: AnyPath, *, keep_last: int, keep_best: bool) -> None:

@@ -30,6 +30,7 @@ from raylm.runs.trackers.wandb import WandbTracker, is_offline
 from raylm.storage.files import write_atomically
 from raylm.storage.urls import redact_secrets
 from raylm.stored.reader import Stored
+from raylm.utils.formatting import quote_argument
 
 logger = logging.getLogger(__name__)
 
@@ -122,7 +123,7 @@ def join_uploaders(uploaders: Sequence["Uploader"]) -> None:
     for uploader in uploaders:
         uploader.join(max(0.0, deadline - time.monotonic()))
         if uploader.is_alive() or uploader.problem:
-            effect = f"To send them, continue the run with output={uploader.run_dir} resume=auto"
+            effect = f"To send them, continue the run with output={quote_argument(uploader.run_dir)} resume=auto"
             logger.warning(
                 "metrics.report_to: %s is missing metrics from %s. %s", uploader.tracker_name, uploader.run_dir, effect
             )

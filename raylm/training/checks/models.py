@@ -18,6 +18,7 @@ from raylm.objectives.load import check_model_use, locate_tokenizer
 from raylm.objectives.roles import make_policy_use, make_teacher_use
 from raylm.training.checks.end_tokens import find_learned_end_ids, warn_about_untrained_end_tokens
 from raylm.training.checks.method import check_method
+from raylm.utils.formatting import format_command
 
 if TYPE_CHECKING:
     from transformers import PretrainedConfig, PreTrainedTokenizerBase
@@ -116,12 +117,13 @@ def _check_vocabulary(path: str, vocabulary: dict[str, int], teacher_vocabulary:
     different = [token for token, token_id in vocabulary.items() if teacher_vocabulary.get(token) != token_id]
     if different:
         token = min(different, key=vocabulary.__getitem__)
+        command = format_command(["raylm", "generate", path, "data=PROMPTS", "output=completions.jsonl"])
         raise ModelError(
             path,
             f"has a different vocabulary from the model, whose token {vocabulary[token]} is {token!r}, so their "
             "probabilities cannot be compared.",
-            f"Train on its completions instead: `raylm generate {path} data=PROMPTS output=completions.jsonl`, then "
-            "`raylm train` with data=completions.jsonl and without the objective section.",
+            f"Train on its completions instead: `{command}`, then `raylm train` with data=completions.jsonl and "
+            "without the objective section.",
         )
     additional = sorted(teacher_vocabulary.keys() - vocabulary.keys(), key=teacher_vocabulary.__getitem__)
     if additional:

@@ -5,7 +5,6 @@ without GPUs exports instead. It prefers rank 0's node, which already has the ba
 """
 
 import logging
-import shlex
 import socket
 import threading
 import traceback
@@ -39,6 +38,7 @@ from raylm.training.launch.failures import describe_lost_worker, explain_in_phas
 from raylm.training.launch.nodes import count_cpus, wait_for_results
 from raylm.training.supervisor import RunSupervisor, open_supervisor
 from raylm.utils.cores import read_requested_threads
+from raylm.utils.formatting import quote_argument
 
 if TYPE_CHECKING:
     from raylm.exporting.checkpoint import ExportResult
@@ -91,7 +91,7 @@ def run_export(
             return _export_here(config, run, checkpoint, output, partial(append_event, run.path), is_driver=True)
     command = format_export_command(run.store, retry(read_meta, checkpoint).step)
     if output:
-        command += f" --output {shlex.quote(to_location(output))}"
+        command += f" --output {quote_argument(to_location(output))}"
     remedy = f"The checkpoint is complete. Once the cluster has a node with more memory, run `{command}`."
     with open_supervisor(RunSupervisor, run, is_actor=True) as supervisor, open_channel(supervisor) as channel:
         export = partial(_export_in_task, config, run, checkpoint, output, supervisor)

@@ -8,7 +8,7 @@ from raylm.training.planning.duration import Duration
 from raylm.training.planning.engines import EngineMemory
 from raylm.training.planning.memory import Memory
 from raylm.utils.display import ReadableResult
-from raylm.utils.formatting import format_count, format_gib
+from raylm.utils.formatting import escape_controls, format_count, format_gib
 
 _TOTALS = ("peak", "host")
 _PARTS = ("weights", "gradients", "optimizer", "activations", "loss", "communication", "loading", "exporting")
@@ -99,7 +99,7 @@ class Plan(ReadableResult):
         return self.chosen.fits and engine_fits and self.node_bytes <= (self.node_limit_bytes or self.node_bytes)
 
     def __str__(self) -> str:
-        return "\n".join(format_plan(self))
+        return escape_controls("\n".join(format_plan(self)))
 
 
 def format_plan(plan: Plan) -> list[str]:

@@ -6,7 +6,6 @@ are compared with the last attempt's instead.
 
 import logging
 import re
-import shlex
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -28,6 +27,7 @@ from raylm.storage.filesystem import format_path, get_scheme, join_url
 from raylm.storage.remote_path import AnyPath, parse_path, to_location
 from raylm.storage.urls import hide_secrets
 from raylm.utils.display import shorten_paths
+from raylm.utils.formatting import quote_argument
 
 logger = logging.getLogger(__name__)
 
@@ -177,7 +177,7 @@ def name_output_in_advice(config: TrainConfig) -> Iterator[None]:
     try:
         yield
     except RaylmError as error:
-        output = shlex.quote(format_output(config))
+        output = quote_argument(format_output(config))
         remedy = _NEEDS_OUTPUT.sub(lambda settings: f"output={output} {settings[0]}", error.remedy)
         error.replace_remedy(remedy)
         raise

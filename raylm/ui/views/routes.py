@@ -1,6 +1,5 @@
 """The routes below /views that show runs, comparisons, the rows of a step, sweeps and evaluations."""
 
-import shlex
 import time
 from contextlib import suppress
 from dataclasses import replace
@@ -32,6 +31,7 @@ from raylm.ui.fine_tuning.state_folder import has_no_link
 from raylm.ui.folder import locate
 from raylm.ui.views.catalog import Catalog, read_version
 from raylm.ui.views.sweeps import read_sweep
+from raylm.utils.formatting import quote_argument
 
 MAX_COMPARED_RUNS = 10
 """As many as the charts have colors."""
@@ -93,7 +93,7 @@ def create_router(config: UiConfig, commands: CommandManager) -> APIRouter:
             commands=commands,
             actions=commands.list_actions(path),
             title=path.name if name == "." else name,
-            quoted_path=shlex.quote(str(path)),
+            quoted_path=quote_argument(path),
             overview=overview,
             log=_read_run_log(path, job),
             job=job,
