@@ -6,6 +6,7 @@ content parts) the same keys in all rows, which changes the output of a template
 
 import json
 import re
+import shlex
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, NoReturn, TypedDict
@@ -287,10 +288,8 @@ def _parse_message(where: str, message: JsonValue, role_map: Mapping[str, str]) 
             content = ""
             calls = calls_in_content
     if role not in ROLES:
-        raise RowProblem(
-            f"role {role_name!r} is not one of {', '.join(ROLES)}.",
-            f"Rename it, or set role_map={{{role_name}: {guess_role(role_name)}}}.",
-        )
+        setting = shlex.quote(f"role_map={{{role_name}: {guess_role(role_name)}}}")
+        raise RowProblem(f"role {role_name!r} is not one of {', '.join(ROLES)}.", f"Rename it, or set {setting}.")
     if calls and content is None:
         content = ""
     if isinstance(content, str) and not calls and _BASIC_KEYS.issuperset(message):  # nothing else to parse

@@ -86,9 +86,8 @@ def _suggest_smaller_form(args: ModelArgs, room: float, *, has_bf16: bool) -> st
             "engine.quantization": quantization,
             "rope": args.rope and args.rope.model_dump_json(exclude_defaults=True),
         }
-        command = format_command(
-            ["raylm", "serve", path, *(f"{key}={value}" for key, value in settings.items() if value)]
-        )
+        overrides = [f"{key}={value}" for key, value in settings.items() if value]
+        command = format_command(["raylm", "serve", path, *overrides])
         if quantization and not find_spec("vllm_bnb_plugin"):
             command = f"{_INSTALL_PLUGIN} && {command}"
         return f"This form of it fits: {command}"

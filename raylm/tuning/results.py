@@ -127,7 +127,7 @@ class SweepResult(ReadableResult):
 
         file = io.BytesIO(parse_path(self.results).read_bytes())
         # By default, pandas would read a value such as `None` as missing.
-        table = pd.read_csv(file, keep_default_na=False, na_values=[""], float_precision="round_trip")
+        table = pd.read_csv(file, keep_default_na=False, na_values=[""])
         return table.map(_restore_formula)
 
     def __str__(self) -> str:

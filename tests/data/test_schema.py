@@ -125,7 +125,7 @@ def test_the_remedy_for_an_unknown_role(role: str, likely: str) -> None:
     call = {"role": role, "content": '{"name": "f", "arguments": {}}'}
     with pytest.raises(RowProblem) as caught:
         parse_conversation({"messages": [call]}, {})
-    assert caught.value.remedy == f"Rename it, or set role_map={{{role}: {likely}}}."
+    assert caught.value.remedy == f"Rename it, or set 'role_map={{{role}: {likely}}}'."
     (message,) = parse_conversation({"messages": [call]}, {role: likely})["messages"]
     assert ("tool_calls" in message) == (likely == "tool_call")
 

@@ -141,7 +141,7 @@ def test_no_uploaded_file_has_the_path_of_the_base(
 def test_a_card_has_no_digest_of_unknown_data(tmp_path: Path) -> None:
     datasets = [DatasetRecord(f"https://example.com/{name}.jsonl", None, "") for name in "ab"]
     text = card_of(tmp_path, 7, replace(attempt(0, {}), datasets=datasets)).text
-    assert text.count(".jsonl: streamed in windows, version unknown") == 2
+    assert text.count(".jsonl`: streamed in windows, version unknown") == 2
 
 
 def test_the_run_of_a_model_is_found_also_after_a_move(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
