@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 import yaml
 from huggingface_hub import ModelCard
+from markdown_it import MarkdownIt
 
 from raylm.cli.entry import main
 from raylm.config.load import load_config
@@ -78,6 +79,21 @@ def test_a_card_has_the_settings_of_each_attempt(tmp_path: Path) -> None:
     assert "the weights after step 10 of 12" in card.text
 
 
+def test_names_and_prompts_stay_text_in_a_card(tmp_path: Path) -> None:
+    name = "`a` <img id=x> __v2__ [b](c)"
+    system = "Answer like this:\n```\n<img id=x>\n````\nBe brief."
+    settings = {"data.system": system, "metrics.run_name": name}
+    first = replace(attempt(0, settings), datasets=[DatasetRecord(f"{name}\n\n# d.csv", 3, "abc")])
+    card = card_of(tmp_path, 7, first, attempt(3, {**settings, "data.system": "`\n\n<img id=x>"}))
+    markdown = MarkdownIt()
+    assert not any(tag in markdown.render(card.text) for tag in ("<img", "<strong", "<a "))
+    blocks = markdown.parse(card.text)
+    (recipe,) = [block.content for block in blocks if block.type == "fence"]
+    assert yaml.safe_load(recipe)["data.system"] == system
+    spans = [part.content for block in blocks for part in block.children or [] if part.type == "code_inline"]
+    assert spans[:2] == [name, f"{name}\\n\\n# d.csv"]
+
+
 def test_a_card_names_the_learning_rate(tmp_path: Path) -> None:
     card = card_of(tmp_path, 7, attempt(0, {"optimizer.learning_rate": 2e-5}))
     assert recipe_of(card).optimizer.learning_rate == 2e-5
@@ -125,7 +141,7 @@ def test_no_uploaded_file_has_the_path_of_the_base(
 def test_a_card_has_no_digest_of_unknown_data(tmp_path: Path) -> None:
     datasets = [DatasetRecord(f"https://example.com/{name}.jsonl", None, "") for name in "ab"]
     text = card_of(tmp_path, 7, replace(attempt(0, {}), datasets=datasets)).text
-    assert text.count(".jsonl: streamed in windows, version unknown") == 2
+    assert text.count(".jsonl`: streamed in windows, version unknown") == 2
 
 
 def test_the_run_of_a_model_is_found_also_after_a_move(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
