@@ -25,9 +25,9 @@ from raylm.config.trainer import CheckpointConfig
 from raylm.data.dataset import FileDataset
 from raylm.data.detection.resolve import SourceFile
 from raylm.data.files.readers import RawRow
+from raylm.data.lengths import fit_length
 from raylm.data.prompts import PromptOptions, PromptUse
 from raylm.data.templates.thinking_switch import SWITCHES
-from raylm.data.tokenization.lengths import fit_length
 from raylm.data.tokenization.report import DataReport
 from raylm.data.tokenization.source import TokenizerSource
 from raylm.errors import ConfigError, DataError, suggest_name
@@ -106,7 +106,7 @@ class ResolvedRun:
         longer = "raise max_seq_len (`raylm data stats` shows their lengths)"
         if limit >= find_context(config):
             longer = "use a model with a longer context, or extend it with model.rope"
-        shorter = "To shorten them, set data.truncation=keep_end or keep_start."
+        shorter = "To shorten them, set truncation=keep_end or keep_start."
         if config.objective.is_online:
             shorter = "To leave prompts more room, lower rollout.max_tokens."
         remedy = f"To keep them whole, {longer}. {shorter} To skip them, set max_seq_len={limit}."

@@ -59,6 +59,7 @@ def test_a_run_exports_the_step_and_type_that_its_settings_or_the_caller_choose(
             torch.testing.assert_close(weight, saved[f"model/{name}"].to(dtype), rtol=0, atol=0)
 
     settings = ["method=full", f"data.eval={tmp_path}/chats.jsonl", "eval_interval_steps=1", "checkpoint.mode=max"]
+    settings.append("allow_eval_overlap=true")
     train(configure_sft(tiny_model_dir, run.path), [*settings, "export.which=best", "export.dtype=bf16"])
     check_export(1, torch.bfloat16)
     raylm.export(run.path, 2, dtype="fp16")

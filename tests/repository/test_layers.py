@@ -45,7 +45,7 @@ DATA_STAGES = [
     ("snapshots",),
     ("tokenization",),
     ("dataset",),
-    ("thinking",),
+    ("thinking", "lengths"),
     ("streaming",),
     ("batching",),
     ("duplicates",),

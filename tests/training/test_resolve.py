@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from raylm.data.tokenization.lengths import fit_length
+from raylm.data.lengths import fit_length
 from raylm.errors import DataError
 from raylm.training.data.datasets import prepare_data
 from raylm.training.planning.estimate import plan_training

@@ -82,7 +82,7 @@ def select_validation_rows(config: TrainConfig, evaluation: TokenTable, window: 
                 where,
                 f"{problem}, so {config.checkpoint.metric} would pick the model that memorized them best.",
                 "Use other rows, or replace data.eval with eval_ratio=0.1. If that's intended, set "
-                "data.allow_eval_overlap=true.",
+                "allow_eval_overlap=true.",
             )
         logger.warning("%s %s, so its scores show memorization. To validate, use eval_ratio=0.1.", where, problem)
         is_kept_out &= ~is_in_set

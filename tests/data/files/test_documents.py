@@ -4,6 +4,7 @@ import gzip
 import io
 import json
 import random
+import re
 from pathlib import Path
 
 import pytest
@@ -180,7 +181,7 @@ def test_trained_pages_are_recognized_in_the_other_container(
     trained, evaluated = (files, rows) if trains_on_files else (rows, files)
     settings = {"model": str(tiny_model_dir), "data.train": trained, "data.eval": evaluated, "num_epochs": 1}
     train(settings, [f"output={tmp_path / 'run'}", "use_gpu=false", "global_batch_size=1", *SHORT_SEQUENCES])
-    assert "5 of 5 blocks of text of data.eval" in caplog.text
+    assert re.search(r"repeats (\d) of \1 training rows", caplog.text)
     (job,) = read_dataset_jobs(EvaluateConfig(model=str(tiny_model_dir), data=evaluated, metrics="loss"))
     tasks = {"copies": convert_rows(job.source_rows, job.files, {})}
     found = search_training_rows(resolve_model(str(tmp_path / "run")).ancestors[0], tasks, None)["copies"]
