@@ -20,6 +20,8 @@ if TYPE_CHECKING:
 
 KINDS = ("choice", "uniform", "loguniform", "integers", "log_integers", "suggested")
 """Kinds of dimensions. Each dimension has exactly one."""
+MAX_GRID = 100_000
+"""The most combinations that a grid can have, and so the most values that a dimension can list."""
 _LOGARITHMIC = ("loguniform", "log_integers")
 _TUNE_KINDS = {
     ("Float", "Uniform"): "uniform",
@@ -74,6 +76,8 @@ def _check_range(value: ValueT) -> ValueT:
 
 
 def _check_list(value: object) -> list[Any] | None:
+    if isinstance(value, list | tuple | range) and len(value) > MAX_GRID:
+        raise ValueError(f"has more than {MAX_GRID:,} values. Use a range, such as `integers`, with search.name=random")
     values = convert_to_builtins(value)
     if contains_distribution(values):
         raise ValueError(f"cannot contain Ray Tune distributions. {_USE_CONDITIONS}")
@@ -121,7 +125,7 @@ class DimensionConfig(BaseConfig):
     """Use a range centered on each trial's `auto` learning rate. Only for `optimizer.learning_rate`."""
     multiple_of: Annotated[float, Field(gt=0)] | None = None
     """Use only multiples of this number. The range's ends must be multiples too."""
-    points: Annotated[int, Field(ge=2)] | None = None
+    points: Annotated[int, Field(ge=2, le=MAX_GRID)] | None = None
     """Number of values that a grid search takes from a range, ends included."""
     when: DottedSettings = {}
     """Use this dimension only if other settings have these values: key -> value or list of values."""
@@ -147,10 +151,12 @@ class DimensionConfig(BaseConfig):
     def check_values(self) -> Self:
         if self.choice == ():
             raise ValueError(f"{self.kind} has no values. Add some, or remove the key")
-        values = self.choice or ()
-        for position, value in enumerate(values):
-            if any(type(value) is type(other) and value == other for other in values[:position]):
+        seen: dict[object, list[object]] = {}
+        for value in self.choice or ():
+            similar = seen.setdefault((type(value), value if isinstance(value, str | int | float) else None), [])
+            if value in similar:
                 raise ValueError(f"{self.kind}: {value!r} is listed twice. Remove one of them")
+            similar.append(value)
         return self
 
     @model_validator(mode="after")

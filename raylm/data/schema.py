@@ -117,8 +117,25 @@ def _refuse_constant(name: str) -> NoReturn:
 
 
 DECODER = json.JSONDecoder(parse_constant=_refuse_constant)
-load_json = DECODER.decode
-"""Parses a JSON text. Raises RowProblem for NaN and Infinity, and json.JSONDecodeError."""
+MAX_MESSAGES = 10_000
+MAX_COLUMNS = 100_000
+MAX_DEPTH = 100
+
+
+def load_json(text: str) -> Any:
+    """Parses a JSON text. Raises RowProblem for NaN, Infinity and rows past a limit, and json.JSONDecodeError."""
+    value = DECODER.decode(text)
+    if isinstance(value, dict) and len(value) > MAX_COLUMNS:
+        raise RowProblem(f"has {len(value):,} columns, more than {MAX_COLUMNS:,}.", "Remove those you don't need.")
+    level = [value] if text.count("[") + text.count("{") > MAX_DEPTH else []
+    for _ in range(MAX_DEPTH):
+        if not level:
+            break
+        contents = (item.values() if isinstance(item, dict) else item for item in level if not isinstance(item, str))
+        level = [item for items in contents for item in items if isinstance(item, dict | list)]
+    if level:
+        raise RowProblem(f"is nested too deeply, by more than {MAX_DEPTH} levels.", "Flatten it.")
+    return value
 
 
 def parse_conversation(instance: Mapping[str, Any], role_map: Mapping[str, str]) -> Conversation:
@@ -177,6 +194,8 @@ def parse_messages(raw: list[Any], role_map: Mapping[str, str]) -> list[Message]
     Raises:
         RowProblem: A message is malformed.
     """
+    if len(raw) > MAX_MESSAGES:
+        raise RowProblem(f"has {len(raw):,} messages, more than {MAX_MESSAGES:,}.", "Split it into several rows.")
     messages: list[Message] = []
     for position, message in enumerate(raw):
         parsed = _parse_message(f"message {position}", message, role_map)

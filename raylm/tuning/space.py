@@ -10,7 +10,13 @@ from pydantic_core import to_jsonable_python
 
 from raylm.config.base import detach_objects
 from raylm.config.objective import OBJECTIVES
-from raylm.config.search_space import DimensionConfig, build_distribution, convert_to_builtins, flatten_overrides
+from raylm.config.search_space import (
+    MAX_GRID,
+    DimensionConfig,
+    build_distribution,
+    convert_to_builtins,
+    flatten_overrides,
+)
 from raylm.config.sweep import LEARNING_RATE_KEY
 from raylm.config.trainer import METHODS
 from raylm.errors import ConfigError
@@ -31,7 +37,6 @@ SEED_KEY = "run.seed"
 _METHOD_KEY = "training.method"
 _OBJECTIVE_KEY = "objective.name"
 _MODEL_KEY = "model.path"
-MAX_GRID = 100_000
 
 
 def sort_keys(space: Space) -> list[str]:

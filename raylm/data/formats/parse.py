@@ -261,7 +261,8 @@ def _needs_template(instance: Mapping[str, Any], prompt: str) -> bool:
 
 def find_content(row: ParsedRow, instance: Mapping[str, Any], may_omit: MayOmit | None = None) -> list[str]:
     """Returns the unused columns that have content which the parsed row lacks. It's slow, so use it on samples only."""
-    unused = {as_utf8(name): value for name, value in instance.items() if as_utf8(name) in row.ignored_columns}
+    ignored = set(row.ignored_columns)
+    unused = {as_utf8(name): value for name, value in instance.items() if as_utf8(name) in ignored}
     if not unused or row.kind == "tokens":  # the other columns are the texts that were tokenized
         return []
     names = [name for name, value in unused.items() if is_content(name, value)]

@@ -16,7 +16,7 @@ from raylm.data.tokenization.row_tokenizer import RowTokenizer
 from raylm.data.tokenization.source import load_template
 from raylm.utils.keys import compute_key
 
-TOKENS_VERSION = 49
+TOKENS_VERSION = 50
 """Part of the cache key. Bump it whenever a change affects a row's tokens or columns."""
 
 

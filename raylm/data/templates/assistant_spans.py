@@ -84,13 +84,15 @@ class AssistantTurnRenderer:
     ) -> list[AssistantSpans]:
         """Returns the sequences of a conversation. Renders it two to four times per assistant turn.
 
-        An opening assistant turn, such as a greeting, has no prompt, so it's only context for the later turns.
+        An opening assistant turn, such as a greeting, has no prompt, so it's only context for the later turns. So
+        are the turns before the first trained one.
         """
+        replies = [position for position, message in enumerate(messages) if message["role"] == "assistant" and position]
+        while len(replies) > 1 and messages[replies[0]].get("train") is False:
+            del replies[0]
         sequences: list[AssistantSpans] = []
         trailing_text = ""
-        for position, message in enumerate(messages):
-            if message["role"] != "assistant" or position == 0:
-                continue
+        for position in replies:
             try:
                 prompt = self._render(messages[:position], tools, options, add_generation_prompt=True)
             except RowProblem:

@@ -16,12 +16,12 @@ import unicodedata
 from collections.abc import Callable, Sequence
 from copy import deepcopy
 from functools import cached_property
-from itertools import chain, pairwise
+from itertools import chain, islice, pairwise
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from raylm.data.formats.segments import Segment
+from raylm.data.formats.segments import Segment, count_chars, slice_segments
 from raylm.data.problems import RowProblem, as_row_problem
 from raylm.data.tokenization.table import TokenSequence
 from raylm.models.tokenizer import list_control_tokens
@@ -29,6 +29,13 @@ from raylm.models.tokenizer import list_control_tokens
 if TYPE_CHECKING:
     from tokenizers import Tokenizer
     from transformers import PreTrainedTokenizerBase
+
+PIECE_CHARS = 2**16
+"""Much longer texts are encoded in pieces, because tokenizers need about 100 bytes of memory per character."""
+_BATCH_CHARS = 2**22
+_CONTEXT_CHARS = 1024
+_WORD_END = re.compile(r"(?<=\w)\W")
+_MAX_TRIED_CUTS = 64
 
 
 class Encoder:
@@ -54,6 +61,8 @@ class Encoder:
         Args:
             rows: The segments of each rendering.
         """
+        if len(rows) > 1 and sum(map(count_chars, rows)) > _BATCH_CHARS:
+            return self.encode(rows[: len(rows) // 2]) + self.encode(rows[len(rows) // 2 :])
         try:
             return self._encode(rows)
         except Exception as error:
@@ -61,12 +70,21 @@ class Encoder:
                 return [as_row_problem(error)]
         return [self.encode([row])[0] for row in rows]  # the tokenizer rejects the batch because of one text
 
+    def encode_slice(self, row: Sequence[Segment], start: int, end: int) -> TokenSequence:
+        """Returns the tokens for a range of a row's characters. Raises RowProblem if they can't be encoded."""
+        (tokens,) = self.encode([[segment for segment in slice_segments(row, start, end) if segment.text]])
+        if isinstance(tokens, RowProblem):
+            raise tokens
+        return tokens
+
     def _encode(self, rows: Sequence[Sequence[Segment]]) -> list[TokenSequence | RowProblem]:
         results: dict[int, TokenSequence | RowProblem] = {}
         fast_rows = {}
         slow_rows = {}
         for position, row in enumerate(rows):
-            if any([segment.literal for segment in row]):
+            if count_chars(row) > 4 * PIECE_CHARS:
+                results[position] = self._encode_in_pieces(row)
+            elif any([segment.literal for segment in row]):
                 results[position] = self._encode_with_literals(row)
             elif self._can_count_bytes(row):
                 fast_rows[position] = row
@@ -76,6 +94,31 @@ class Encoder:
             if group:
                 results.update(zip(group, encode(list(group.values())), strict=True))
         return [results[position] for position in range(len(rows))]
+
+    def _encode_in_pieces(self, row: Sequence[Segment]) -> TokenSequence:
+        """Cuts the text between tokens, and encodes each piece after some context, so that no id changes."""
+        text = "".join([segment.text for segment in row])
+        cuts = [self._find_cut(row, text, at) for at in range(PIECE_CHARS, len(text) - PIECE_CHARS, PIECE_CHARS)]
+        ids = []
+        masks = []
+        is_joined = False
+        for start, end in pairwise([0, *cuts, len(text)]):
+            tokens = self.encode_slice(row, start - _CONTEXT_CHARS, end)
+            num_context = len(self.encode_slice(row, start - _CONTEXT_CHARS, start).input_ids) if start else 0
+            ids.append(tokens.input_ids[num_context:])
+            masks.append(tokens.loss_mask[num_context:])
+            is_joined |= tokens.is_joined
+        return TokenSequence(np.concatenate(ids), np.concatenate(masks), is_joined=is_joined)
+
+    def _find_cut(self, row: Sequence[Segment], text: str, start: int) -> int:
+        """Returns a position after `start` that no token spans, preferably the end of a word."""
+        word_ends = [match.start() for match in islice(_WORD_END.finditer(text, start, start + PIECE_CHARS // 2), 16)]
+        for cut in [*word_ends, *range(start, start + _MAX_TRIED_CUTS)]:
+            before = self.encode_slice(row, cut - _CONTEXT_CHARS, cut).input_ids
+            around = self.encode_slice(row, cut - _CONTEXT_CHARS, cut + _CONTEXT_CHARS).input_ids
+            if np.array_equal(before, around[: len(before)]):
+                return cut
+        return start
 
     def _can_count_bytes(self, row: Sequence[Segment]) -> bool:
         """Returns whether a row's tokens spell exactly its bytes. NFC, which Qwen uses, leaves most text unchanged."""

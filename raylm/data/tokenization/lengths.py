@@ -7,6 +7,7 @@ also checks its real counts (`DataReport.check_long_rows`).
 
 import heapq
 import math
+import sys
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
@@ -15,6 +16,7 @@ from raylm.data.dataset import FileDataset
 from raylm.data.detection.rows import parse_raw_row
 from raylm.data.files.readers import RawRow
 from raylm.data.formats.transcripts import parse_transcript
+from raylm.data.problems import OMITTED_TURNS
 from raylm.data.tokenization.report import MAX_OUTLIER_RATIO
 
 _OUTLIER_FACTOR = 2
@@ -33,16 +35,23 @@ def fit_length(dataset: FileDataset, *, at_least: int, context: int, skips_outli
         skips_outliers: Whether a few rows that are far longer than the rest may exceed it.
     """
     limit = at_least
+    truncation = "split" if dataset.config.truncation == "split" else "drop"
     for source in sorted({file.source for file in dataset.files}) if at_least < context else ():
         files = tuple(replace(file, source=0) for file in dataset.files if file.source == source)
-        one = dataset.copy_with(files=files).with_settings(max_seq_len=2**31 - 1)
+        one = dataset.copy_with(files=files)
         rows, num_rows = _find_largest_rows(one, at_least)
         num_outliers = 0
         if skips_outliers:  # half of what a run accepts, because sizes only roughly predict tokens
             num_outliers = min(max(1, int(num_rows * MAX_OUTLIER_RATIO / 2)), _MAX_MEASURED_ROWS // 2)
-        lengths = _measure_largest_rows(one, rows, at_least, num_wanted=num_outliers + 2 * _BATCH_ROWS)
-        usual = max([at_least, *lengths[num_outliers:]])
-        ceiling = min(context, _OUTLIER_FACTOR * usual) if skips_outliers else context
+        sizes = [_count_bytes(row.text) + _TEMPLATE_TOKENS for _, row in rows[num_outliers:]]
+        likely_ceiling = min(context, _OUTLIER_FACTOR * max([at_least, *sizes])) if skips_outliers else context
+        for max_seq_len in (likely_ceiling, context):  # an outlier is tokenized only far enough to recognize it
+            capped = one.with_settings(max_seq_len=max_seq_len, truncation=truncation)
+            lengths = _measure_largest_rows(capped, rows, at_least, num_wanted=num_outliers + 2 * _BATCH_ROWS)
+            usual = max([at_least, *lengths[num_outliers:]])
+            ceiling = min(context, _OUTLIER_FACTOR * usual) if skips_outliers else context
+            if ceiling <= max_seq_len:
+                break
         longest = max((length for length in lengths if length <= ceiling), default=0)
         if usual > context and len(lengths) > 2 * _BATCH_ROWS:  # rows that weren't measured may just fit
             longest = context
@@ -75,10 +84,12 @@ def _measure_largest_rows(
     for start in range(0, min(len(rows), num_wanted), _BATCH_ROWS):
         table = dataset.tokenize(rows[start : start + _BATCH_ROWS])
         by_row: dict[tuple[int, int], int] = {}
-        for sequence in table.select(["file", "index", "kind", "length", "first"]).to_pylist():
+        for sequence in table.select(["file", "index", "kind", "length", "first", "omitted"]).to_pylist():
             key = (sequence["file"], sequence["index"])
             # A labeled completion is stored with another row's, which is left out if it's too long.
-            last = 0 if sequence["kind"] == LABELED else sequence["length"] - sequence["first"]
+            last = 0 if sequence["kind"] == LABELED and sequence["first"] else sequence["length"] - sequence["first"]
+            if OMITTED_TURNS in (sequence["omitted"] or ()):
+                last = sys.maxsize
             by_row[key] = max(by_row.get(key, 0), sequence["first"], last)
         lengths += by_row.values()
         if max(by_row.values()) <= limit:

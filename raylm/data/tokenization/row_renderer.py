@@ -14,6 +14,7 @@ from raylm.data.formats.images import ImageTokenExpander
 from raylm.data.formats.parse import ParsedRow
 from raylm.data.formats.preference_pairs import RowConversations
 from raylm.data.formats.preferences import build_exchange
+from raylm.data.formats.reasoning import split_reasoning
 from raylm.data.formats.segments import Rendering, Segment
 from raylm.data.problems import BARE_ROWS, DropReason, RowProblem, UnusedRow
 from raylm.data.templates.chat import ChatTemplate
@@ -76,16 +77,6 @@ class RowRenderer:
             self._escaper = ControlTokenEscaper(list_control_tokens(tokenizer))
             self._bos_to_strip = tokenizer.bos_token or ""
 
-    def render_row(self, conversations: RowConversations, file: int) -> RenderedRow:
-        """Renders all of a row's conversations, adding the system prompt from `data.system`.
-
-        Raises:
-            RowProblem: Training doesn't support this kind of row, or its messages or images can't be rendered.
-        """
-        rows = [self._add_system_prompt(self.convert_text_pair(row)) for row in conversations.rows]
-        renderings = [self.render(row, file) for row in rows]
-        return RenderedRow(RowConversations(tuple(rows), conversations.kind, conversations.value), renderings)
-
     def convert_text_pair(self, row: ParsedRow) -> ParsedRow:
         """Returns two text columns as a conversation, unless they have to stay bare. Other rows are unchanged."""
         texts = row.find_prompt_and_completion()
@@ -147,14 +138,10 @@ class RowRenderer:
             raise RowProblem(
                 "is a conversation, but the tokenizer has no chat template.", "Set data.template to a preset."
             )
-        messages = list(map(dict, conversation["messages"]))
-        replies = [message for message in messages if message["role"] == "assistant"]
-        if not replies:
+        if not any(message["role"] == "assistant" for message in conversation["messages"]):
             raise RowProblem("has no assistant message to train on.")
         end_tokens = template.get_end_tokens()
-        for reply in replies:
-            reply["content"] = self._written.strip_ends(reply["content"], end_tokens)
-        escaped, replaced = self._escaper.replace_tokens({**conversation, "messages": messages})
+        escaped, replaced = self._escaper.replace_tokens(self._strip_replies(conversation, end_tokens))
         rendering = template.render(escaped)
         sequences = rendering.sequences
         if replaced:
@@ -167,11 +154,26 @@ class RowRenderer:
             dropped = _NO_END
         return Rendering(sequences, dropped)
 
+    def render_prompt(self, conversation: Mapping[str, Any], reply: str) -> str:
+        """Returns a prompt and its reply without the thinking, which is no longer than their training sequence."""
+        if self._template is None:
+            return ""
+        end_tokens = self._template.get_end_tokens()
+        answer = split_reasoning(self._written.strip_ends(reply, end_tokens), self._template.reasoning_markers).answer
+        return self._template.render_prompt(self._strip_replies(conversation, end_tokens)) + answer.strip()
+
+    def _strip_replies(self, conversation: Mapping[str, Any], end_tokens: Sequence[str]) -> dict[str, Any]:
+        messages = list(map(dict, conversation["messages"]))
+        for message in messages:
+            if message["role"] == "assistant":
+                message["content"] = self._written.strip_ends(message["content"], end_tokens)
+        return {**conversation, "messages": messages}
+
     def _has_foreign_markup(self, messages: Sequence[Mapping[str, Any]]) -> bool:
         prompts = [message["content"] for message in messages if message["role"] == "user"]
         return any(map(self._written.find_foreign_markup, prompts))
 
-    def _add_system_prompt(self, row: ParsedRow) -> ParsedRow:
+    def add_system_prompt(self, row: ParsedRow) -> ParsedRow:
         """Adds `data.system` to a conversation without a system prompt. Returns other rows unchanged."""
         system = self._config.system
         if (

@@ -23,6 +23,7 @@ from raylm.data.formats.segments import Rendering, Segment
 from raylm.data.problems import OMITTED_TURNS, DropReason, RowProblem, UnusedRow, as_row_problem, as_utf8
 from raylm.data.schema import IGNORE_INDEX
 from raylm.data.tokenization.encoder import Encoder
+from raylm.data.tokenization.long_rows import RowShortener
 from raylm.data.tokenization.prefix_tree import count_tree_tokens
 from raylm.data.tokenization.row_renderer import RenderedRow, RowRenderer
 from raylm.data.tokenization.source import TokenizerSource, load_template
@@ -57,7 +58,7 @@ METADATA_SCHEMA = pa.schema(
 )
 """Columns of a tokenized sequence without its tokens.
 
-length: number of tokens, even for an overlong row whose tokens aren't stored.
+length: number of tokens, even for an overlong row whose tokens aren't stored. A huge row's is an estimate.
 unit_length: see `TokenTable.example_lengths`. Null for a sequence that's a whole example.
 digest: equal for equal tokens.
 prompt, prefixes, blocks: see SplitHashes. `blocks` is set only for the first sequence of a row.
@@ -129,6 +130,7 @@ class RowTokenizer:
         self._vocab_size = len(tokenizer)
         self._images = ImageTokenExpander(load_processor, allow_paths=config.allow_image_paths)
         self.renderer = RowRenderer(tokenizer, config, files, template, self._images)
+        self._shortener = RowShortener(self.renderer, self._encoder, self._max_seq_len, config.truncation)
 
     @property
     def num_rows_with_images(self) -> int:
@@ -194,7 +196,11 @@ class RowTokenizer:
         if isinstance(conversations, RowProblem):
             return conversations
         try:
-            return self.renderer.render_row(conversations, file)
+            whole = [
+                self.renderer.add_system_prompt(self.renderer.convert_text_pair(row)) for row in conversations.rows
+            ]
+            rows, renderings = zip(*[self._shortener.render(row, file) for row in whole], strict=True)
+            return RenderedRow(RowConversations(rows, conversations.kind, conversations.value), list(renderings))
         except Exception as error:
             return as_row_problem(error)
 
@@ -258,7 +264,9 @@ class RowTokenizer:
                 kept += self._truncate_sequence(segments, tokens, row, file)
         kept = [tokens for tokens in kept if np.count_nonzero(tokens.loss_mask)]
         if not kept and longest > limit:
-            raise UnusedRow(DropReason.TOO_LONG, f"has {longest} tokens, more than max_seq_len={limit}.", longest)
+            length = round(longest / rendering.share)
+            count = f"about {length}" if rendering.share < 1 else length
+            raise UnusedRow(DropReason.TOO_LONG, f"has {count} tokens, more than max_seq_len={limit}.", length)
         if not kept:
             raise UnusedRow(DropReason.NO_LOSS, "has no tokens to train on.")
         omitted = row.omitted
@@ -326,13 +334,10 @@ class RowTokenizer:
                 message = {**message, "train": False}
             messages.append(message)
         system = messages[:1] if messages[0]["role"] == "system" else []
-        turns = messages[len(system) :]
-        for start in range(1, len(turns)):
-            if turns[start]["role"] != "user":
-                continue
-            shorter = {**conversation, "messages": [*system, *turns[start:]]}
+        for start in self._shortener.list_starts({**conversation, "messages": messages}):
+            shorter = {**conversation, "messages": [*system, *messages[start:]]}
             try:
-                sequences = self.renderer.render_conversation(shorter, file).sequences
+                sequences = list(map(self._shortener.clip, self.renderer.render_conversation(shorter, file).sequences))
             except RowProblem:
                 continue
             encoded = [
@@ -398,7 +403,8 @@ def _count_tokens(rendered: RenderedRow, encoded: Sequence[TokenSequence | RowPr
     row = rendered.conversations.rows[0]
     if row.kind == "tokens":
         return len(row.tokens[0])
-    return sum(len(tokens.input_ids) for tokens in encoded if isinstance(tokens, TokenSequence))
+    num_tokens = sum(len(tokens.input_ids) for tokens in encoded if isinstance(tokens, TokenSequence))
+    return min(round(num_tokens / min(rendering.share for rendering in rendered.renderings)), 2**31 - 1)
 
 
 def _is_plain_text(row: ParsedRow, segments: Sequence[Segment], tokens: TokenSequence) -> bool:
