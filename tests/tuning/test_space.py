@@ -97,6 +97,12 @@ def test_a_grid_that_is_too_large_is_rejected() -> None:
         build_grid(sweep(keys).space, {})
 
 
+@pytest.mark.parametrize("dimension", [{"uniform": [0, 1], "points": 10**9}, {"choice": [*range(100_001)]}])
+def test_a_dimension_larger_than_any_grid_is_rejected_before_its_points_are_built(dimension: dict[str, Any]) -> None:
+    with pytest.raises(ConfigError, match=r"100,?000"):
+        sweep({"a": dimension})
+
+
 @given(st.integers(0, 10_000), st.sampled_from(["uniform", "loguniform", "integers", "log_integers"]), st.booleans())
 def test_drawn_values_are_in_the_range(seed: int, kind: str, edges: bool) -> None:
     low, high = [3, 7] if "integers" in kind else [0.1, 0.9]

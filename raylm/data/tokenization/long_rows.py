@@ -106,7 +106,8 @@ class RowShortener:
         users = [position for position in range(end) if messages[position]["role"] == "user"]
         exchanges = (messages[start:stop] for start, stop in pairwise(users))
         one_of_each = {frozenset(map(_describe_shape, exchange)): exchange for exchange in exchanges}
-        sample = [*messages[: users[0]], *chain(*one_of_each.values()), *messages[users[-1] :]]
+        middle = 2 * list(chain(*one_of_each.values()))  # twice, so that each kind also follows every other
+        sample = [*messages[: users[0]], *middle, *messages[users[-1] :]]
         if len(self.renderer.render_conversation({**conversation, "messages": sample}, file).sequences) > 1:
             return messages
         return system + messages[starts[0] :]
