@@ -306,7 +306,7 @@ class RowTokenizer:
             return self._keep_start(tokens)
         if truncation == "keep_end" and row.kind in ("text", "tokens"):
             return [_slice_sequence(tokens, -limit)]
-        if truncation == "keep_end":
+        if truncation == "keep_end" and any(segment.loss for segment in segments):
             return self._keep_last_turns(row.fields, {segment.turn for segment in segments if segment.loss}, file)
         return []
 

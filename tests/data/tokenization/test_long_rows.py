@@ -150,3 +150,8 @@ def test_a_row_is_used_up_to_each_limit(tokenizer: Any, build: Any, limit: int, 
     columns = tokenize(rows_of(tokenizer, truncation="keep_end"), build(limit), build(limit + 1))
     assert columns["reason"] == ["", "malformed"]
     assert problem in columns["problem"][1]
+
+
+def test_keep_end_skips_a_long_chat_without_a_trained_turn(tokenizer: Any) -> None:
+    row = {"messages": [user("hello " * 600), bot("yes", train=False)]}
+    assert tokenize(rows_of(tokenizer, truncation="keep_end"), row)["reason"] == ["too_long"]
