@@ -82,7 +82,7 @@ class ColumnName:
     stem: tuple[str, ...]
 
 
-@lru_cache(maxsize=4096)
+@lru_cache(maxsize=2**17)  # holds all of the widest row, whose names are read again and again
 def read_name(name: str) -> ColumnName:
     """Returns the meaning of a column's name."""
     words = [word.lower() for word in _NAME_WORD.findall(name.replace("CoT", "Cot"))] or [name]
