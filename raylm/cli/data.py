@@ -39,6 +39,9 @@ def add(commands: Commands) -> None:
     )
     convert.add_argument("source", help="file, folder, pattern, URL, hf://ORG/NAME, or {path: …, columns: …}")
     convert.add_argument("target", help="output file, such as rows.jsonl")
+    convert.add_argument(
+        "encoding", nargs="?", metavar="encoding=NAME", help="for text that isn't Unicode, such as cp1252"
+    )
     convert.add_argument("--format", default="auto", help="dataset format (default: detected from each row's keys)")
     convert.add_argument(
         "--columns",
@@ -124,15 +127,18 @@ def _convert(options: Namespace) -> None:
     columns = dict(item.split("=", 1) for item in options.columns if "=" in item)
     if len(columns) != len(options.columns):
         raise ConfigError("--columns", "needs pairs such as question=q answer=a.")
+    if options.encoding and not options.encoding.startswith("encoding="):
+        raise ConfigError(options.encoding, "is an unexpected argument.", "The only setting is encoding=NAME.")
+    encoding = options.encoding.removeprefix("encoding=") if options.encoding else columns.pop("encoding", None)
     if not options.source.startswith("{"):
         source = {"path": options.source, "format": options.format, "columns": columns}
-        data_config = load_config(DataConfig, {"train": [source]})
+        data_config = load_config(DataConfig, {"train": [source], "encoding": encoding})
     elif columns or options.format != "auto":
         raise ConfigError(
             options.source, "is a mapping, so it can't take --format or --columns.", "Set them inside it."
         )
     else:
-        data_config = load_config(DataConfig, {}, [f"train={options.source}"])
+        data_config = load_config(DataConfig, {"encoding": encoding}, [f"train={options.source}"])
     num_rows = convert_dataset(data_config, to_local_path(options.target))
     print(
         json.dumps({"rows": num_rows, "target": options.target})

@@ -1,5 +1,6 @@
 """The `data` section: datasets, and how their rows become sequences of tokens."""
 
+import codecs
 import datetime
 import os
 import re
@@ -36,6 +37,17 @@ def wrap_path_in_section(value: ValueT) -> ValueT | dict[str, ValueT]:
     return {"path": value} if isinstance(value, str) or callable(value) else value
 
 
+def _check_encoding(name: str) -> str:
+    try:
+        "a".encode(name)
+    except LookupError:
+        raise ValueError(f"unknown encoding {name!r}. Use Python's name for it, such as cp1252 or shift_jis") from None
+    return codecs.lookup(name).name
+
+
+Encoding = Annotated[str, AfterValidator(_check_encoding)] | None
+
+
 class SourceConfig(BaseConfig):
     """One dataset: a file, a folder, a glob pattern, a URL, or a dataset on the Hugging Face Hub."""
 
@@ -59,6 +71,9 @@ class SourceConfig(BaseConfig):
     """Branch, tag or commit of a Hub dataset."""
     sheet: str | None = Field(default=None, min_length=1)
     """Name of the sheet to read, if an Excel workbook has several with data."""
+    encoding: Encoding = None
+    """Encoding of text files that aren't Unicode, such as `cp1252` for Excel's plain CSV in Western languages. UTF-8,
+    UTF-16 and UTF-32 need no setting."""
     image_folder: Annotated[Location | None, Mark.PATH] = None
     """Folder that relative image paths start from. Default: the folder of the file that lists them."""
 
@@ -151,18 +166,29 @@ def _add_columns(sources: tuple[SourceConfig, ...], info: ValidationInfo) -> tup
     return sources
 
 
+def _add_encoding(sources: tuple[SourceConfig, ...], info: ValidationInfo) -> tuple[SourceConfig, ...]:
+    """Gives each dataset its section's `encoding`, which must be declared before the datasets."""
+    if encoding := (info.data or {}).get("encoding"):
+        if any(source.encoding not in (None, encoding) for source in sources):
+            raise ValueError("encoding conflicts with a dataset's own `encoding`. Remove one of them")
+        return tuple(source.replace({"encoding": encoding}) for source in sources)
+    return sources
+
+
 Texts = Annotated[tuple[str, ...], Mark.TEXT]
 StopStrings = Annotated[tuple[Annotated[str, Field(min_length=1)], ...], Mark.TEXT, Mark.NEWLINES]
 TrainSources = Annotated[
     tuple[Annotated[SourceConfig, BeforeValidator(wrap_path_in_section)], ...],
     BeforeValidator(_refuse_objects),
     AfterValidator(_add_columns),
+    AfterValidator(_add_encoding),
 ]
 Sources = Annotated[TrainSources, AfterValidator(_refuse_weights)]
 EvalSources = Annotated[
     tuple[Annotated[EvalSourceConfig, BeforeValidator(wrap_path_in_section)], ...],
     BeforeValidator(_refuse_objects),
     AfterValidator(_add_columns),
+    AfterValidator(_add_encoding),
     AfterValidator(_refuse_weights),
 ]
 
@@ -174,6 +200,8 @@ class DataConfig(BaseConfig):
 
     columns: ColumnNames = {}
     """Column mapping for every dataset in `train` and `eval`, as in `columns.prompt=NAME`."""
+    encoding: Encoding = None
+    """Encoding of the files in `train` and `eval` that aren't Unicode, as in `encoding=cp1252`."""
     train: TrainSources = Field(min_length=1)
     """Training datasets: a path, or a list of paths and mappings with `path`, `format`, `weight`, …"""
     eval: EvalSources = ()

@@ -5,7 +5,7 @@ from typing import Annotated, Literal, Self
 from pydantic import BeforeValidator, Field, model_validator
 
 from raylm.config.base import BaseConfig, LocalPath, Location, Mark
-from raylm.config.data import ColumnNames, EvalSourceConfig, EvalSources, wrap_path_in_section
+from raylm.config.data import ColumnNames, Encoding, EvalSourceConfig, EvalSources, wrap_path_in_section
 from raylm.config.inference import BatchSamplingConfig, InferenceConfig
 from raylm.config.rollout import RewardSources
 from raylm.storage.urls import is_server_url
@@ -84,7 +84,7 @@ class TaskFile(BaseConfig):
             task.data.refuse("format", "columns", "weight", "name", reason=f"in the data of the task {name}")
             if task.data.path.startswith(HARNESS):
                 reason = f"on {task.data.path}, which loads its own data"
-                task.data.refuse("config", "split", "revision", "sheet", "image_folder", reason=reason)
+                task.data.refuse("config", "split", "revision", "sheet", "encoding", "image_folder", reason=reason)
         return self
 
 
@@ -144,6 +144,8 @@ class EvaluateConfig(BatchSamplingConfig, InferenceConfig):
     """Folder containing the tasks' data. Default: download it from the Hugging Face Hub."""
     columns: ColumnNames = {}
     """Column mapping for every dataset in `data`, as in `columns.prompt=NAME`."""
+    encoding: Encoding = None
+    """Encoding of the files in `data` that aren't Unicode, as in `encoding=cp1252`."""
     data: EvalSources = ()
     """Test sets with conversations, text or preference pairs. A file with a run's training columns gets the run's
     column mapping. For a run with no tasks, defaults to its `data.eval` or held-out rows, with its data settings."""

@@ -5,7 +5,7 @@ from typing import Any, Literal, Self
 from pydantic import Field, model_validator
 
 from raylm.config.base import Location
-from raylm.config.data import ColumnNames, Sources, Texts
+from raylm.config.data import ColumnNames, Encoding, Sources, Texts
 from raylm.config.inference import BatchSamplingConfig, InferenceConfig
 
 STRUCTURES = ("json", "regex", "choice", "grammar")
@@ -28,6 +28,8 @@ class GenerateConfig(BatchSamplingConfig, InferenceConfig):
     """Prompts to complete, each sent as a single user message."""
     columns: ColumnNames = {}
     """Column mapping for every dataset in `data`, as in `columns.prompt=NAME`."""
+    encoding: Encoding = None
+    """Encoding of the files in `data` that aren't Unicode, as in `encoding=cp1252`."""
     data: Sources = ()
     """Datasets with prompts, specified like `data.train`: a path, or a list of paths and mappings with `path`,
     `format`, `columns`, `split`, …"""

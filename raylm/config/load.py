@@ -4,6 +4,7 @@ import logging
 import os
 import re
 from collections.abc import Mapping, Sequence
+from itertools import chain
 from pathlib import Path
 from typing import Any, TypeGuard
 
@@ -39,6 +40,7 @@ from raylm.config.names import (
 )
 from raylm.errors import ConfigError, SettingFault, join_names
 from raylm.storage.filesystem import get_scheme
+from raylm.storage.text import decode_text
 from raylm.storage.urls import hide_secrets, to_local_path
 from raylm.stored.reader import update_names
 
@@ -153,6 +155,11 @@ def to_yaml(tree: Mapping[str, Any]) -> str:
 
 
 _NUMBER = r"[-+]?((\d+(\.\d*)?|\.\d+)([eE][-+]?\d+)?|\.inf)$|\.nan$"
+_MAX_YAML_DEPTH = 50
+_MAX_YAML_VALUES = 250_000
+"""With aliases expanded. Long text counts as one value per 100 characters."""
+_TOO_DEEP = f"it's nested more than {_MAX_YAML_DEPTH} levels deep, or an alias refers to itself"
+_HASH_IN_TEXT = re.compile(r" +#[^\s#]")
 
 
 class UniqueKeyLoader(yaml.SafeLoader):
@@ -167,6 +174,23 @@ class UniqueKeyLoader(yaml.SafeLoader):
         ]
     }
 
+    def get_single_node(self) -> yaml.Node | None:
+        try:
+            root = super().get_single_node()
+        except RecursionError:
+            raise yaml.MarkedYAMLError(None, None, _TOO_DEEP, self.get_mark()) from None
+        if root:
+            _check_size(root)
+        return root
+
+    def compose_scalar_node(self, anchor: dict[str, yaml.Node]) -> yaml.ScalarNode:
+        node = super().compose_scalar_node(anchor)
+        end = node.end_mark
+        if not node.style and " " in node.value and _HASH_IN_TEXT.match(end.buffer or "", end.pointer):
+            problem = f"# starts a comment, which cuts the text off after {node.value[-40:]!r}. Put the text in quotes"
+            raise yaml.MarkedYAMLError(None, None, f"{problem}, or a space after the # of a comment", end)
+        return node
+
     def compose_mapping_node(self, anchor: dict[str, yaml.Node]) -> yaml.MappingNode:
         node = super().compose_mapping_node(anchor)
         seen: set[str] = set()
@@ -178,6 +202,24 @@ class UniqueKeyLoader(yaml.SafeLoader):
 
 
 UniqueKeyLoader.add_constructor("!plain", lambda loader, node: PlainScalar(node.value))
+
+
+def _check_size(root: yaml.Node) -> None:
+    """Raises YAMLError if a document is too deep or too large once its aliases are expanded."""
+    pending = [(root, 0)]
+    num_values = 0
+    while pending:
+        node, depth = pending.pop()
+        if isinstance(node, yaml.ScalarNode):
+            num_values += len(node.value) // 100
+        else:
+            children = node.value if isinstance(node, yaml.SequenceNode) else list(chain.from_iterable(node.value))
+            num_values += len(children)
+            pending += [(child, depth + 1) for child in children]
+        if depth > _MAX_YAML_DEPTH:
+            raise yaml.MarkedYAMLError(None, None, _TOO_DEEP, node.start_mark)
+        if num_values > _MAX_YAML_VALUES:
+            raise yaml.YAMLError(f"it has more than {_MAX_YAML_VALUES:,} values once its aliases are expanded")
 
 
 class _Dumper(yaml.SafeDumper):
@@ -194,11 +236,13 @@ def read_yaml(path: Path) -> dict[str, Any]:
         ConfigError: The file can't be read or parsed. The message has the line of a syntax error.
     """
     try:
-        text = path.read_text(encoding="utf-8-sig")
+        text = decode_text(path.read_bytes())
     except FileNotFoundError:
         remedy = suggest_upload(path) or "Check the configuration path."
         raise ConfigError(str(path), "there is no such file.", remedy) from None
-    except (OSError, UnicodeDecodeError) as error:
+    except UnicodeError:
+        raise ConfigError(str(path), "is not UTF-8 text.", "Save it as UTF-8.") from None
+    except OSError as error:
         raise ConfigError(str(path), f"cannot be read: {error}.") from None
     try:
         tree = yaml.load(text, Loader=UniqueKeyLoader)  # noqa: S506  (a SafeLoader)
@@ -414,7 +458,8 @@ def _explain(
             message = str(fault["ctx"]["error"]) if "ctx" in fault else fault["msg"]
             invalid[SettingFault(key, f"{key}: {message}." if key else f"{message}.")] = []
         else:
-            problem = f"{key}={hide_secrets(fault['input'])!r} is not valid: "
+            value = hide_secrets(fault["input"])
+            problem = f"{key} is empty: " if value is None else f"{key}={value!r} is not valid: "
             invalid.setdefault(SettingFault(key, problem), []).append(_describe_expectation(fault, section_class))
     lines = [f"unknown key{'s' if keys[1:] else ''} {', '.join(keys)}. {hint}" for hint, keys in unknown.items()]
     faults = [SettingFault(key, f"unknown key {key}.", hint) for hint, keys in unknown.items() for key in keys]
@@ -443,7 +488,7 @@ def _locate_error(
                 value = value[part] if part < len(value) else None
             continue
         field = section_class.model_fields.get(part) if section_class else None
-        if field or isinstance(value, Mapping) or value is None:
+        if field or isinstance(value, Mapping) or (value is None and section_class):
             path.append(part)
             value = _get_nested(value, part) if isinstance(value, Mapping) else None
         if field:

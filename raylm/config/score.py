@@ -5,7 +5,7 @@ from typing import Annotated, Literal
 from pydantic import Field
 
 from raylm.config.base import Location, Mark
-from raylm.config.data import ColumnNames, Sources
+from raylm.config.data import ColumnNames, Encoding, Sources
 from raylm.config.placement import ActorPlacementConfig
 
 
@@ -26,6 +26,8 @@ class ScoreConfig(ActorPlacementConfig):
     """Branch, tag or commit on the Hub."""
     columns: ColumnNames = {}
     """Column mapping for every dataset in `data`, as in `columns.prompt=NAME`."""
+    encoding: Encoding = None
+    """Encoding of the files in `data` that aren't Unicode, as in `encoding=cp1252`."""
     label: str | None = None
     """For a classifier with several labels, the one whose probability is the score, such as POSITIVE."""
     data: Sources = Field(min_length=1)

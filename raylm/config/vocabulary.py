@@ -5,7 +5,7 @@ from typing import Annotated, Self
 from pydantic import Field, model_validator
 
 from raylm.config.base import BaseConfig, Location, Mark
-from raylm.config.data import Sources, Texts
+from raylm.config.data import Encoding, Sources, Texts
 from raylm.config.shared import ModelConfig
 
 
@@ -26,6 +26,8 @@ class VocabularyConfig(BaseConfig):
     """Branch, tag or commit on the Hub."""
     trust_remote_code: bool = False
     """Run Python code from the model repository. Enable it only for authors you trust."""
+    encoding: Encoding = None
+    """Encoding of the files in `corpus` that aren't Unicode, as in `encoding=cp1252`."""
     corpus: Sources = ()
     """Datasets to learn new tokens from, specified like `data.train`."""
     size: Annotated[int, Field(ge=1)] | None = None

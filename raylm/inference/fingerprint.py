@@ -30,6 +30,7 @@ _MAY_CHANGE = {
     "prompts",  # they and the data are in `input`
     "data",
     "columns",
+    "encoding",
     "output",
     "overwrite",
     "resume",

@@ -52,7 +52,7 @@ from raylm.inference.plan import (
     locate_engine,
 )
 from raylm.inference.progress import show_rows
-from raylm.inference.reading import INHERITED_SETTINGS, read_like_run
+from raylm.inference.reading import INHERITED_SETTINGS, check_text_files, read_like_run
 from raylm.inference.result_log import ResultLog
 from raylm.models.files.folder import resolve_model_folder
 from raylm.models.rope import check_lengths
@@ -152,6 +152,7 @@ def check_generation(config: GenerateConfig) -> CheckedGeneration:
     dataset = open_dataset(config.data, Use.GENERATION, "the data setting", model=model)
     files = dataset.files
     _check_output_is_no_input(config, files)
+    check_text_files(dataset.with_settings(max_rows=config.max_rows))
     dataset.log_layouts()
     check_prompt_columns(files, config.role_map, NO_REWARDS, may_leave_content=True)
     located = located.use_prompt(config)

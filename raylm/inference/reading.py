@@ -2,20 +2,24 @@
 
 import logging
 from contextlib import suppress
+from itertools import chain
 from typing import TypeVar
 
 from raylm.config.data import SourceConfig
 from raylm.config.evaluation import EvaluateConfig
 from raylm.config.generate import GenerateConfig
 from raylm.config.score import ScoreConfig
+from raylm.data.dataset import FileDataset
 from raylm.data.detection.layouts import apply_closest_layout, apply_complete_layout, has_own_layout, has_own_prompt
 from raylm.data.detection.resolve import SourceFile, list_files, read_first_raw_rows
-from raylm.data.files.readers import LINES
+from raylm.data.files.readers import LINES, SHEET_SUFFIXES, TEXT_SUFFIXES, format_position
 from raylm.data.formats.parse import ParsedRow
 from raylm.data.prompts import PromptParser, is_trained_bare
 from raylm.data.templates.resolve import AUTO, PLAIN
-from raylm.errors import ConfigError
+from raylm.errors import ConfigError, DataError
 from raylm.models.files.export_record import ExportRecord
+from raylm.storage.filesystem import get_scheme, get_suffix
+from raylm.storage.text import describe_undecoded
 from raylm.utils.formatting import format_labeled
 
 logger = logging.getLogger(__name__)
@@ -60,6 +64,21 @@ def add_training_columns(source: SourceConfig, record: ExportRecord, setting: st
     if has_own_layout(source):
         return source
     return apply_complete_layout(source, list_files([source], setting, by_line=record.is_online)[0], record)
+
+
+def check_text_files(dataset: FileDataset) -> None:
+    """Raises DataError if a table, JSON or text file can't be decoded or cut into rows, so that no model loads for it.
+
+    Only the start of a remote or very large file is read. A line of JSON Lines can fail on its own.
+    """
+    files = [file for file in dataset.files if get_suffix(file.path) in (".json", *SHEET_SUFFIXES, *TEXT_SUFFIXES)]
+    local = dataset.copy_with(files=tuple(file for file in files if not get_scheme(file.path)))
+    remote = [file for file in files if get_scheme(file.path) and file.is_sampled]
+    local_rows = ((local.files[number], raw) for number, raw in local.read_searched_rows())
+    remote_rows = ((file, raw) for file in remote for raw in read_first_raw_rows(file))
+    for file, raw in chain(local_rows, remote_rows):
+        if raw.index < 0 or raw.problem == describe_undecoded():
+            raise DataError(format_position(file.path, raw.index, raw.line), raw.problem)
 
 
 def _add_columns(source: SourceConfig, record: ExportRecord, *, as_prompts: bool) -> SourceConfig:

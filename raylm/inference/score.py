@@ -44,7 +44,7 @@ from raylm.inference.fingerprint import fingerprint_inference
 from raylm.inference.launch import count_local_cpus, make_actor_options
 from raylm.inference.output import check_output, read_output_dataset
 from raylm.inference.progress import show_rows
-from raylm.inference.reading import read_like_run
+from raylm.inference.reading import check_text_files, read_like_run
 from raylm.inference.result_log import ResultLog
 from raylm.models.files.export_record import find_record
 from raylm.models.files.folder import resolve_model_folder
@@ -100,7 +100,9 @@ def run_scoring(config: ScoreConfig) -> ScoreResult:
     folder = resolve_model_folder(config.model)
     use = _check_model(config)
     config = read_like_run(config, find_record(folder, use.config.revision))
-    files = open_dataset(config.data, Use.SCORING, "the data setting").files
+    dataset = open_dataset(config.data, Use.SCORING, "the data setting")
+    check_text_files(dataset.with_settings(max_rows=config.max_rows))
+    files = dataset.files
     check_layout(files, lambda raw, file: _parse_row(raw, file, config.role_map)[0], SUPERVISED)
     use = replace(use, config=use.config.replace({"path": folder}))
     with ResultLog(

@@ -191,7 +191,7 @@ class RunDir:
         source = EvalSourceConfig(path=to_location(held_out), format=formats.pop() if keeps_format else "auto")
         if config.objective.is_online:  # it never uses images, but keeps their columns for the rewards
             source = source.replace({"columns": {"images": ()}})
-        return config.replace({"data.eval": (source,)})
+        return config.replace({"data.eval": (source,), "data.encoding": None})  # that file is UTF-8
 
     placement_group = _Path("placement_group")
     """File with the id of the workers' placement group, if raylm must remove the group itself."""

@@ -25,5 +25,10 @@ CHANGES: list[Change] = [
     Converted("attempt", "settings", conversions.complete_settings),
     Added("checkpoint", "new_names", was={}),
     Added("trial", "version", was="0.9.0"),
+    Added("settings", "data.encoding", was=None),
+    Added("settings", "data.train.*.encoding", was=None),
+    Added("settings", "data.eval.*.encoding", was=None),
+    Added("inference settings", "encoding", was=None),
+    Added("inference settings", "data.*.encoding", was=None),
 ]
 """An entry's `kind` is the name of a `Stored` type, or `settings` for training settings wherever they're stored."""

@@ -306,3 +306,26 @@ def test_node_selection_without_a_section_applies_to_the_cluster() -> None:
 )
 def test_an_unquoted_template_gets_line_breaks(text: str, expected: str) -> None:
     assert load_config(TrainConfig, BASE, [f"template={text}"]).data.template == expected
+
+
+def test_yaml_may_be_utf_16_and_have_comments(tmp_path: Path) -> None:
+    text = "model: m #small\ndata: a.jsonl\nsystem: Be a café. # why not\n"
+    (tmp_path / "a.yaml").write_text(text, "utf-16", newline="\r")
+    assert load_config(TrainConfig, tmp_path / "a.yaml").data.system == "Be a café."
+
+
+@pytest.mark.parametrize(
+    ("text", "message"),
+    [
+        ("system: You are the #1 helper.", "a.yaml:3: .*cuts the text off after 'You are the'"),
+        ("optimizer:\n  learning_rate:", r"a.yaml: optimizer.learning_rate is empty: "),
+        ("a: &a [*a]", "an alias refers to itself"),
+        ("a: " + "[" * 2000, "nested more than 50 levels"),
+        ("a0: &a0 x\n" + "".join(f"a{n + 1}: &a{n + 1} [*a{n}, *a{n}]\n" for n in range(40)), "250,000 values"),
+    ],
+    ids=["hash", "empty", "cycle", "deep", "aliases"],
+)
+def test_yaml_mistakes_are_named(tmp_path: Path, text: str, message: str) -> None:
+    (tmp_path / "a.yaml").write_text(f"model: m\ndata: a.jsonl\n{text}")
+    with pytest.raises(ConfigError, match=message):
+        load_config(TrainConfig, tmp_path / "a.yaml")

@@ -1,5 +1,6 @@
 """Resolves the configured datasets into files and their read settings."""
 
+import json
 import logging
 import shlex
 from collections import Counter
@@ -31,6 +32,7 @@ from raylm.data.detection.image_columns import (
 from raylm.data.files.listing import IMAGE_SUFFIX, check_readable, fingerprint_file
 from raylm.data.files.readers import LINES, READERS, TEXT_SUFFIXES, RawRow, ReadOptions, read_rows
 from raylm.data.files.selection import select_files
+from raylm.data.files.spreadsheets import looks_like_table
 from raylm.data.formats.images import (
     IGNORE_IMAGES,
     IMAGE_VALUES,
@@ -124,6 +126,8 @@ class SourceFile:
         """Returns the values that determine the rows of the file, for fingerprints."""
         settings = asdict(replace(self, weight=1.0))
         del settings["column_syntax"], settings["is_sampled"]
+        if not self.options.encoding:  # stored digests from before this setting must still match
+            del settings["options"]["encoding"]
         return settings
 
 
@@ -204,6 +208,11 @@ def decide_columns(
     Raises:
         DataError: The file can't be read, it's unclear which images to use, or the model can't see them.
     """
+    if file.options.by_line and file.format == "auto":
+        lines = [json.loads(raw.text)["text"] for raw in read_first_raw_rows(file) if raw.text]
+        if looks_like_table(lines):
+            remedy = "Rename it to end with .tsv or .csv. If each whole line is a prompt, set `format: lines` for it."
+            raise DataError(format_path(file.path), "looks like a table, not one prompt per line.", remedy)
     sample = read_sample(file)
     rows = [row for raw in sample if isinstance(row := parse_if_json(raw.text), dict)]
     columns = respell_columns(file.columns, set(list_columns(rows)))
@@ -288,13 +297,13 @@ def read_sample(file: SourceFile) -> list[RawRow]:
     """Returns a file's first rows, whichever slice of it is used. Raises DataError if the disk or network fails."""
     if get_suffix(file.path) in TEXT_SUFFIXES:  # it has no columns to decide
         return []
-    return read_first_raw_rows(replace(file, options=ReadOptions(sheet=file.options.sheet)))
+    return read_first_raw_rows(replace(file, options=replace(file.options, start=0, stop=None)))
 
 
 def read_first_raw_rows(file: SourceFile) -> list[RawRow]:
     """Returns the first NUM_FIRST_ROWS rows of a file's slice, or fewer if they're very long.
 
-    Checks share this cached result, since opening a `.json` file or a workbook means reading all of it.
+    Checks share this cached result, since opening a workbook means reading all of it.
 
     Raises:
         DataError: The disk or network fails.
@@ -333,7 +342,7 @@ def _find_sample_group(file: SourceFile, position: int, accepts_images: Callable
         return min(position, _NUM_FIRST_FILES - 1)
     if file.may_find_images and accepts_images and accepts_images():  # any row may be the first one with an image
         return position
-    first = next(read_rows(file.path, ReadOptions(sheet=file.options.sheet)), None)
+    first = next(read_rows(file.path, replace(file.options, start=0, stop=None)), None)
     if first and isinstance(row := parse_if_json(first.text), dict):
         return first.format, frozenset((name, type(value)) for name, value in row.items())
     return position

@@ -1,13 +1,11 @@
 """Reads dataset files as rows of JSON text, each with its position. Memory use is bounded by the longest row, except
-for `.json` files and workbooks, which are read whole.
+for workbooks, which are read whole.
 
 JSON Lines files are only split here, and the workers that render the rows parse them in batches. Errors are returned as
 rows too, so the driver can report the first one in file order, no matter which task finishes first.
 """
 
-import codecs
 import csv
-import io
 import itertools
 import json
 import re
@@ -16,22 +14,22 @@ import sys
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any, BinaryIO
+from typing import IO, TYPE_CHECKING, Any, AnyStr, BinaryIO, TextIO
 
+from raylm.data.column_names import read_name
 from raylm.data.files.documents import cut_blocks, hash_block
 from raylm.data.files.listing import Listing, expand_path, open_bytes
 from raylm.data.files.spreadsheets import read_sheet
 from raylm.data.files.table_rows import JSON_COLUMN, convert_row, dump_row, iterate_table
 from raylm.data.files.workbooks import export_sheet
-from raylm.data.problems import RowProblem, as_row_problem
-from raylm.data.schema import (
-    DECODER,
-)
+from raylm.data.problems import RowProblem
 from raylm.errors import DataError, suggest_name
 from raylm.storage.arrow_tables import PICKLES_PROBLEM, has_pickles
 from raylm.storage.files import LFS_POINTER, LFS_START, is_lfs_pointer
 from raylm.storage.filesystem import as_os_error, describe_io_error, format_path, get_suffix
+from raylm.storage.json_rows import USE_LIST, JsonRows
 from raylm.storage.streams import open_random_access
+from raylm.storage.text import TextError, decode_start, decode_stream, describe_undecoded, find_encoding, find_undecoded
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -46,21 +44,12 @@ PARQUET_OPTIONS = {"buffer_size": 2**20, "pre_buffer": False}
 _WORKBOOK_TIMEOUT_S = 60
 _PARQUET_ROWS = 16
 """Number of rows that are decoded at once. If rows share a long value, Arrow copies it for each of them."""
-_CHECKED_BYTES = 2**20
-_SPACE = r"(?:[\t-\r\x1c- ]|\xc2[\x85\xa0]|\xe1\x9a\x80|\xe2\x80[\x80-\x8a\xa8\xa9\xaf]|\xe2\x81\x9f|\xe3\x80\x80)*+"
-"""Any amount of Unicode white space, as UTF-8 bytes (see `_read_byte_text`)."""
-_MEMBER = rf'{_SPACE}"[^"]*"{_SPACE}:{_SPACE}(?:"(?:[^"\\]++|\\.)*+"|[\w.+\x80-\xff-]+){_SPACE}'
-"""A JSON key with a string, a number or a word as its value. Backtracking would need memory for each character."""
-_LMFLOW = re.compile(rf'{_SPACE}\{{(?:{_MEMBER},)*{_SPACE}"instances"{_SPACE}:{_SPACE}\[')
-_LMFLOW_TYPE = re.compile(rf'"type"{_SPACE}:{_SPACE}"([^"]*)"')
-_LMFLOW_END = re.compile(rf"\]{_SPACE}(?:,{_MEMBER})*\}}")
-_LIST = re.compile(rf"{_SPACE}\[")
-_LIST_END = re.compile(r"\]")
-_END = re.compile(r"\Z")
+_MAX_WORKBOOK_BYTES = 2**29
+_WORKBOOK_STARTS = (b"PK\x03\x04", b"\xd0\xcf\x11\xe0")
+_NOT_JSON_LINES = re.compile(r'\s*+(\{\s*\n\s*"|\[(?=\s*\{)(?!.*\]\s*\n\s*\S)|[^\r\n]*\r\s*\{.*\Z)')
+"""The start of indented objects, of one list, or of rows that end with CR alone."""
 _DOCUMENT_BLOCKS = 128
 """The most blocks that are held out together (about 1 MB), since a larger file is a corpus."""
-_INVALID_BYTE = re.compile(r"[\udc80-\udcff]")
-_GAP = re.compile(_SPACE)
 LINES = "lines"
 LMFLOW_TYPES = {
     "text_only": "text",
@@ -106,6 +95,7 @@ class ReadOptions:
     """Whether a text file has one row per line, instead of being a document."""
     image: str = ""
     """Name of the image next to a text file, if the file is its caption."""
+    encoding: str | None = None
 
 
 def find_readable_files(path: str, setting: str, *, revision: str | None = None) -> Listing:
@@ -124,11 +114,10 @@ def read_rows(path: str, options: ReadOptions | None = None) -> Iterator[RawRow]
                     f"has no known file extension ({', '.join(READERS)}).", f"{RENAME_FILE} Otherwise, convert it."
                 )
             yield from itertools.islice(reader(path, options), options.start, options.stop)
-    except RowProblem as problem:
+    except (RowProblem, TextError) as problem:
         yield RawRow(-1, 0, None, str(problem))
-    except UnicodeDecodeError:  # its position counts from the start of a buffer, not of the file
-        hint = " In Excel, choose the file type CSV UTF-8." if get_suffix(path) == ".csv" else ""
-        yield RawRow(-1, 0, None, f"is not UTF-8 text. Save it as UTF-8.{hint}")
+    except UnicodeError:  # its position counts from the start of a buffer, not of the file
+        yield RawRow(-1, 0, None, describe_undecoded(options.encoding))
     except OSError as error:  # errors of damaged content have no errno
         unread = error.errno is not None or isinstance(error, TimeoutError | ConnectionError)
         yield RawRow(-1, 0, None, f"cannot be read: {describe_io_error(error)}.", unread=unread)
@@ -187,148 +176,110 @@ def name_row(path: str, index: int, line: int) -> str:
     return f"line {line}"
 
 
+def has_plain_lines(start: bytes) -> bool:
+    """Returns whether JSON Lines with this start can be cut at any line feed, and read with `split_lines`."""
+    return find_encoding(start).startswith("utf-8") and not _NOT_JSON_LINES.match(decode_start(start))
+
+
+def _open_text(path: str, options: ReadOptions) -> tuple[BinaryIO, str, str]:
+    """Returns a text file's bytes, its encoding and its start."""
+    stream = open_bytes(path)
+    start = stream.peek()
+    if start.startswith(_WORKBOOK_STARTS):
+        stream.close()
+        raise RowProblem("is an Excel workbook or a ZIP file, not text.", "Rename it to end with .xlsx, or unpack it.")
+    return stream, find_encoding(start, options.encoding), decode_start(start)
+
+
 def _read_lines(path: str, options: ReadOptions) -> Iterator[RawRow]:
-    with open_bytes(path) as stream:
-        yield from split_lines(stream)
+    stream, encoding, start = _open_text(path, options)
+    with stream:
+        yield from _split_json(stream, encoding) if _NOT_JSON_LINES.match(start) else split_lines(stream, encoding)
 
 
-def split_lines(stream: BinaryIO, *, first_index: int = 0, first_line: int = 1) -> Iterator[RawRow]:
-    """Yields each line that is not blank. Only a line feed ends a line.
+def split_lines(
+    stream: BinaryIO, encoding: str = "utf-8", *, newline: str | None = "\n", first_index: int = 0, first_line: int = 1
+) -> Iterator[RawRow]:
+    """Yields each line that is not blank. By default, only a line feed ends a line.
 
     Args:
         first_index: Index of the stream's first row in its file.
         first_line: Number of the stream's first line in its file.
     """
-    index = first_index
-    for line in itertools.count(first_line):
-        raw = read_line(stream)
-        if not raw:
-            return
-        text = None
-        problem = ""
-        if len(raw) > MAX_ROW_BYTES:
-            problem = _describe_long_row()
-        else:
-            try:
-                text = raw.decode().removeprefix("\ufeff" if line == 1 else "").strip(" \t\r\n")
-            except UnicodeDecodeError as error:
-                problem = f"is not UTF-8 text (byte {error.start} of the line)."
-        if text != "":
-            yield RawRow(index, line, text, problem)
-            index += 1
+    indices = itertools.count(first_index)
+    with decode_stream(stream, encoding, newline=newline, strict=False) as lines:
+        for line, raw in enumerate(iter(lambda: read_line(lines), ""), first_line):
+            if len(raw.encode(errors="replace")) > MAX_ROW_BYTES:
+                yield RawRow(next(indices), line, None, _describe_long_row())
+            elif find_undecoded(raw):
+                yield RawRow(next(indices), line, None, describe_undecoded(encoding))
+            elif text := raw.lstrip("\ufeff").strip(" \t\r\n"):  # joined files have a BOM each
+                yield RawRow(next(indices), line, text)
 
 
-def read_line(stream: BinaryIO) -> bytes:
-    """Reads up to the end of a line. Returns at most MAX_ROW_BYTES + 1 of its bytes."""
+def read_line(stream: IO[AnyStr]) -> AnyStr:
+    """Reads up to the end of a line. Returns at most MAX_ROW_BYTES + 1 of its bytes or characters."""
     line = stream.readline(MAX_ROW_BYTES + 1)
-    skipped = line
-    while len(skipped) > MAX_ROW_BYTES and not skipped.endswith(b"\n"):
-        skipped = stream.readline(MAX_ROW_BYTES + 1)
+    skipped = line if len(line) > MAX_ROW_BYTES else None
+    while skipped and skipped[-1:] not in ("\n", b"\n"):
+        skipped = stream.readline(2**20)
     return line
 
 
 def _read_json(path: str, options: ReadOptions) -> Iterator[RawRow]:
-    """Yields the rows of an LMFlow document, of a list, or of objects one after the other. The text is read at once."""
-    text = _read_byte_text(path)
-    try:
-        if lmflow := _LMFLOW.match(text):
-            lmflow_type = _LMFLOW_TYPE.search(lmflow[0])
-            if lmflow_type is None:
+    stream, encoding, _ = _open_text(path, options)
+    return _split_json(stream, encoding)
+
+
+def _split_json(stream: BinaryIO, encoding: str) -> Iterator[RawRow]:
+    with decode_stream(stream, encoding) as text:
+        rows = JsonRows(text, MAX_ROW_BYTES, _check_first_value)
+        declared_format = ""
+        if rows.lmflow is not None:
+            if (name := rows.lmflow.get("type")) is None:
                 raise RowProblem("has instances before type.", "Put type first, as LMFlow does.")
-            name = _decode(lmflow_type[1])
             if name not in LMFLOW_TYPES:
                 raise RowProblem(f"unknown type {name!r}.", suggest_name(name, LMFLOW_TYPES))
-            yield from _read_json_values(text, lmflow.end(), _LMFLOW_END, LMFLOW_TYPES[name])
-        elif start := _LIST.match(text):
-            yield from _read_json_values(text, start.end(), _LIST_END, "")
-        else:
-            yield from _read_json_values(text, 0, _END, "")
-    except json.JSONDecodeError as error:
-        column = 1 + len(_decode(text[error.pos - error.colno + 1 : error.pos]))
-        raise RowProblem(f"line {error.lineno}, column {column}: not valid JSON: {error.msg}.") from None
+            declared_format = LMFLOW_TYPES[name]
+        yield from (RawRow(index, line, row, "", declared_format) for index, (line, row) in enumerate(rows))
 
 
-def _read_byte_text(path: str) -> str:
-    """Returns a UTF-8 file with one character per byte, and without its byte order mark.
-
-    JSON's syntax is ASCII, so rows can be cut out first and decoded afterward. If the whole file were decoded, a single
-    emoji would make Python store four bytes for every character.
-
-    Raises:
-        RowProblem: The file isn't UTF-8.
-    """
-    with open_bytes(path) as stream:
-        content = stream.read()
-    offset = 0
-    while offset < len(content):
-        stop = offset + _CHECKED_BYTES
-        try:
-            _, num_bytes = codecs.utf_8_decode(content[offset:stop], "strict", stop >= len(content))
-        except UnicodeDecodeError as error:
-            raise RowProblem(f"is not UTF-8 text (byte {offset + error.start}).", "Save it as UTF-8.") from None
-        offset += num_bytes
-    content = content.removeprefix(codecs.BOM_UTF8)
-    return content.decode("latin-1")
+def _check_first_value(value: object, is_alone: bool) -> None:
+    """Raises RowProblem for what isn't a row. A file's only object may be a row, or a whole table."""
+    if not isinstance(value, dict) or "instances" in value:
+        problem = "is neither a list of rows nor an LMFlow dataset."
+        raise RowProblem(problem, 'Expected {"type": "conversation", "instances": […]}.')
+    if not is_alone or any(_is_content(name, part) for name, part in value.items()):
+        return
+    for name, part in value.items():
+        if isinstance(part, list) and part and isinstance(part[0], (dict, list) if name == "data" else dict):
+            raise RowProblem(f"has its rows inside {name!r}.", USE_LIST)
+        if isinstance(part, dict) and part and (name.isdigit() or all(map(str.isdigit, part))):
+            raise RowProblem("is one object with numbered values, not a list of rows.", USE_LIST)
 
 
-def _decode(byte_text: str) -> str:
-    """Returns the real text of a part of `_read_byte_text`."""
-    return byte_text.encode("latin-1").decode()
-
-
-def _read_json_values(text: str, start: int, end: re.Pattern[str], declared_format: str) -> Iterator[RawRow]:
-    """Yields the JSON values from `start` up to `end`.
-
-    Raises:
-        JSONDecodeError: The text has a syntax error.
-        RowProblem: A value fails to decode for another reason, or the file holds neither rows nor an LMFlow dataset.
-    """
-    offset = _skip_space(text, start)
-    line = 1
-    counted_offset = 0
-    for index in itertools.count():
-        if closed := end.match(text, offset):
-            offset = _skip_space(text, closed.end())
-            if offset < len(text):
-                raise json.JSONDecodeError("unexpected text after the last row", text, offset)
-            return
-        if index and end is not _END:
-            if text[offset : offset + 1] != ",":
-                raise json.JSONDecodeError("expected a comma or the end of the list", text, offset)
-            offset = _skip_space(text, offset + 1)
-        line = line + text.count("\n", counted_offset, offset)
-        counted_offset = offset
-        try:
-            value, stop = DECODER.raw_decode(text, offset)
-        except json.JSONDecodeError:
-            raise
-        except Exception as error:
-            raise RowProblem(f"line {line}: {as_row_problem(error)}") from None
-        if end is _END and index == 0 and (not isinstance(value, dict) or "instances" in value):
-            problem = "is neither a list of rows nor an LMFlow dataset."
-            raise RowProblem(problem, 'Expected {"type": "conversation", "instances": […]}.')
-        row = _decode(text[offset:stop])
-        if len(row) > MAX_ROW_BYTES:
-            yield RawRow(index, line, None, _describe_long_row(), declared_format)
-        else:
-            yield RawRow(index, line, row, "", declared_format)
-        offset = _skip_space(text, stop)
-
-
-def _skip_space(text: str, offset: int) -> int:
-    gap = _GAP.match(text, offset)
-    return gap.end() if gap else offset
+def _is_content(name: str, value: object) -> bool:
+    if isinstance(value, list) and value and isinstance(value[0], dict):
+        return name in ("messages", "conversation") or "role" in value[0] or "from" in value[0]
+    return isinstance(value, str) and (name == "text" or read_name(name).is_clear)
 
 
 def _read_spreadsheet(path: str, options: ReadOptions) -> Iterator[RawRow]:
     csv.field_size_limit(MAX_ROW_BYTES)
-    separators = "\t" if get_suffix(path) == ".tsv" else ",;\t|"
-    with open_bytes(path) as stream:
-        if get_suffix(path) in WORKBOOK_SUFFIXES:
-            rows = read_sheet(export_sheet(stream.read(), options.sheet), ",")
-        else:
-            rows = read_sheet(io.TextIOWrapper(stream, encoding="utf-8-sig", newline=""), separators)
-        for index, (number, row) in enumerate(rows):
+    if get_suffix(path) in WORKBOOK_SUFFIXES:
+        with open_bytes(path) as packed:
+            content = packed.read(_MAX_WORKBOOK_BYTES + 1)
+        if len(content) > _MAX_WORKBOOK_BYTES:
+            raise RowProblem(f"is larger than {_MAX_WORKBOOK_BYTES // 2**20} MiB.", "Save it as CSV UTF-8.")
+        text: TextIO = export_sheet(content, options.sheet)
+        separators = ","
+    else:
+        stream, encoding, start = _open_text(path, options)
+        is_misnamed = "\t" not in start and re.match(r"[^\r\n]*[,;]", start)
+        separators = "\t" if get_suffix(path) == ".tsv" and not is_misnamed else ",;\t|"
+        text = decode_stream(stream, encoding, newline="")
+    with text:
+        for index, (number, row) in enumerate(read_sheet(text, separators)):
             if isinstance(row, RowProblem):
                 yield RawRow(index, number, None, str(row))
             else:
@@ -337,25 +288,25 @@ def _read_spreadsheet(path: str, options: ReadOptions) -> Iterator[RawRow]:
 
 def _read_text(path: str, options: ReadOptions) -> Iterator[RawRow]:
     """Yields a document's blocks, of which only the last gets an end token, or its non-blank lines, or a caption."""
-    if options.image:
-        with open_bytes(path) as stream:
-            caption = stream.read().decode("utf-8-sig").strip()
-        yield RawRow(0, 1, json.dumps({"images": [options.image], "text": caption}), format="image_text")
-        return
-    if options.by_line:
-        for row in _read_lines(path, options):
+    stream, encoding, _ = _open_text(path, options)
+    if options.by_line and not options.image:
+        for row in split_lines(stream, encoding, newline=None):
             yield replace(row, text=row.text and json.dumps({"text": row.text}), format=LINES)
         return
-    with open_bytes(path) as stream:
-        blocks = cut_blocks(io.TextIOWrapper(stream, "utf-8-sig", errors="surrogateescape"))
+    with decode_stream(stream, encoding, newline="" if options.image else None, strict=bool(options.image)) as document:
+        if options.image:
+            caption = document.read(MAX_ROW_BYTES).strip()
+            if document.read(1):
+                raise RowProblem(_describe_long_row())
+            yield RawRow(0, 1, json.dumps({"images": [options.image], "text": caption}), format="image_text")
+            return
         shared = {}
-        pairs = itertools.pairwise(itertools.chain(blocks, [(0, "")]))
+        pairs = itertools.pairwise(itertools.chain(cut_blocks(document), [(0, "")]))
         for index, ((line, text), (_, following)) in enumerate(pairs):
             if index % _DOCUMENT_BLOCKS == 0 and following:
                 shared["document_hash"] = str(hash_block(text))
-            if invalid := _INVALID_BYTE.search(text):
-                bad_line = line + text.count("\n", 0, invalid.start())
-                yield RawRow(index, bad_line, None, "is not UTF-8 text. Save the file as UTF-8.")
+            if invalid := find_undecoded(text):
+                yield RawRow(index, line + text.count("\n", 0, invalid.start()), None, describe_undecoded(encoding))
             else:
                 values = {"text": text, "add_eos": False} if following else {"text": text}
                 yield RawRow(index, line, json.dumps({**values, **shared}, ensure_ascii=False), format="text")

@@ -101,8 +101,8 @@ def _choose_options(source: SourceConfig, listing: Listing, *, by_line: bool) ->
     workbooks = [name for name, path in listing.paths.items() if get_suffix(path) in WORKBOOK_SUFFIXES]
     if source.sheet and not workbooks:
         raise DataError(listing.where, "is not an Excel workbook, so it has no sheets.", "Remove `sheet`.")
-    options = dict.fromkeys(listing.paths, ReadOptions())
-    options |= dict.fromkeys(texts, ReadOptions(by_line=by_line))
+    options = dict.fromkeys(listing.paths, ReadOptions(encoding=source.encoding))
+    options |= dict.fromkeys(texts, ReadOptions(by_line=by_line, encoding=source.encoding))
     return options | dict.fromkeys(workbooks, ReadOptions(sheet=source.sheet))
 
 

@@ -1,6 +1,7 @@
 """Reads CSV and TSV text as spreadsheets export it: with any separator, a title, and empty rows and columns."""
 
 import csv
+import re
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from itertools import chain, islice
@@ -8,6 +9,7 @@ from typing import TextIO
 
 from raylm.data.column_names import read_name
 from raylm.data.problems import RowProblem
+from raylm.storage.csv_rows import read_lines, split_cells
 
 _SAMPLE_LINES = 50
 _SAMPLE_LINE_CHARS = 2**16
@@ -20,24 +22,36 @@ def read_sheet(text: TextIO, separators: str) -> Iterator[tuple[int, dict[str, s
     Rows are numbered as in a spreadsheet, where a line break inside a cell doesn't start a new row.
 
     Raises:
-        RowProblem: The file can't be parsed.
+        RowProblem: Two columns have the same name.
+        TextError: The file can't be parsed.
     """
-    first_lines = list(islice(text, _SAMPLE_LINES))
+    lines = read_lines(text)
+    first_lines = list(islice(lines, _SAMPLE_LINES))
     if "|" not in "".join(first_lines[:1]):  # cells often have it, as in <|im_start|>
         separators = separators.replace("|", "")
     separator = max(separators, key=lambda candidate: _rate_sample(_parse_sample(first_lines, candidate)))
     sample = _parse_sample(first_lines, separator)
     num_titles = _count_titles(sample)
-    reader = csv.reader(chain(first_lines, text), delimiter=separator, strict=True)
-    rows = ((number, cells) for number, cells in enumerate(reader, 1) if _find_filled(cells))
-    try:
-        _, header = next(islice(rows, num_titles, None), (0, []))
-        _check_header(header)
-        header = _pad_header(header, sample[num_titles + 1 :])
-        for number, cells in rows:
+    records = split_cells(chain(first_lines, lines), separator, "".join(first_lines), sample[num_titles:])
+    rows = ((number, cells) for number, cells in enumerate(records, 1) if _find_filled(cells))
+    _, header = next(islice(rows, num_titles, None), (0, []))
+    _check_header(header)
+    header = _pad_header(header, sample[num_titles + 1 :])
+    names = sorted(filter(None, header))
+    for number, cells in rows:
+        if sorted(filter(None, cells)) == names:  # the header of an appended file, maybe in another order
+            header = cells + header[len(cells) :]
+        else:
             yield number, _name_cells(cells, header)
-    except csv.Error as error:
-        raise RowProblem(f"line {reader.line_num}: {error}.") from None
+
+
+def looks_like_table(lines: Sequence[str]) -> bool:
+    """Returns whether a text file's first lines all have tabs, or start with a CSV header."""
+    if len(lines) > 1 and all("\t" in line for line in lines):
+        return True
+    names = re.split("[,;\t]", lines[0]) if len(lines) > 1 else []
+    is_header = len(names) > 1 and all(name.strip(' "').isidentifier() for name in names)
+    return is_header and any(read_name(name).is_clear for name in names)
 
 
 def _parse_sample(lines: Sequence[str], separator: str) -> list[list[str]]:

@@ -20,7 +20,7 @@ import pyarrow as pa
 from raylm.cluster.node_calls import call_on_nodes, list_other_nodes
 from raylm.config.data import DataConfig
 from raylm.data.detection.resolve import SourceFile, fingerprint_rows
-from raylm.data.files.readers import ReadOptions
+from raylm.data.files.readers import ReadOptions, has_plain_lines
 from raylm.data.stages import as_stage, from_values, place_reads, stream_values
 from raylm.data.streaming.parquet import ParquetSource, is_read_in_place
 from raylm.data.streaming.pieces import (
@@ -29,6 +29,7 @@ from raylm.data.streaming.pieces import (
     copy_rows,
     group_reads,
     make_change_error,
+    open_in_place,
     parse_piece,
     read_range,
     scan_range,
@@ -48,10 +49,11 @@ from raylm.storage.filesystem import (
 )
 from raylm.storage.hub_files import download_files, find_hub_entry, get_commit, is_read_from_cache
 from raylm.storage.remote_path import parse_path, read_file_size
+from raylm.storage.text import START_BYTES
 from raylm.utils.keys import compute_key
 from raylm.utils.threads import map_in_threads
 
-_VERSION = 11
+_VERSION = 12
 """Part of the cache keys. Increase it with every change after which a file has other pieces."""
 _PIECES_PER_SCAN = 32
 """Number of pieces that one task finds in JSON Lines. This takes about as long as copying one compressed piece."""
@@ -347,7 +349,10 @@ def _join_ranges(by_task: Iterable[Sequence[DataPiece]]) -> Iterator[DataPiece]:
 
 def _is_plain_json_lines(path: str) -> bool:
     is_compressed = Path(get_object_key(path)).suffix.lower() in COMPRESSIONS
-    return get_suffix(path) in (".jsonl", ".ndjson") and not is_compressed
+    if is_compressed or get_suffix(path) not in (".jsonl", ".ndjson"):
+        return False
+    with open_in_place(path, format_path(path)) as stream:
+        return has_plain_lines(stream.read(START_BYTES))
 
 
 def find_stored_size(file: SourceFile) -> int | None:

@@ -125,7 +125,7 @@ def _scan_stream(file: int, stream: BinaryIO, borders: Iterable[int]) -> Iterato
             continue
         if not content.endswith(b"\n"):
             content += read_line(stream)  # of a line above MAX_ROW_BYTES, only enough to reject it
-        num_rows = sum(1 for _ in split_lines(io.BytesIO(content), first_line=2 if offset else 1))
+        num_rows = sum(1 for _ in split_lines(io.BytesIO(content)))
         num_lines = content.count(b"\n") + (not content.endswith(b"\n"))
         yield DataPiece(file, _hash(content), len(content), num_rows, index, line, line + num_lines - 1, offset)
         index += num_rows

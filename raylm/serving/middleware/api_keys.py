@@ -18,6 +18,7 @@ from pydantic import Field, JsonValue, ValidationError, model_validator
 from raylm.config.base import BaseConfig
 from raylm.config.serving import Count
 from raylm.errors import ServingError
+from raylm.storage.text import decode_text
 from raylm.storage.urls import to_local_path
 
 KEY_VARIABLE = "VLLM_API_KEY"
@@ -179,8 +180,8 @@ def _read_yaml_list(file: str) -> list[JsonValue]:
 
 def _read_text(file: str) -> str:
     try:
-        return to_local_path(file).read_text(encoding="utf-8-sig")
-    except (OSError, UnicodeDecodeError) as error:
+        return decode_text(to_local_path(file).read_bytes())
+    except (OSError, UnicodeError) as error:
         reason = error.strerror if isinstance(error, OSError) else "it is not text"
         raise ServingError(
             f"api_key_file {file}",

@@ -62,10 +62,12 @@ def test_an_empty_file_has_no_rows(tmp_path: Path, text: str, name: str) -> None
         ('{"type": "conversatoin", "instances": []}', "unknown type 'conversatoin'. Did you mean conversation?"),
         ('{"instances": [], "type": "conversation"}', "has instances before type."),
         ('{"type": "conversation", "instances": {}}', "is neither a list of rows nor an LMFlow dataset. Expected"),
-        ('{"type": "conversation", "instances": [NaN]}', "line 1: NaN is not JSON."),
         ('[{"a": 1}\n {"a": 2}]', "line 2, column 2: not valid JSON: expected a comma"),
         ("[\n" + "[" * 100_000 + "]" * 100_001, "line 2: is nested too deeply."),
-        ("[\n" + "1" * 5000 + "]", "line 2: has an integer with too many digits"),
+        ('{"version": "1", "examples": [{"prompt": "a"}]}', "has its rows inside 'examples'."),
+        ('{"columns": ["prompt"], "index": [0], "data": [["a"]]}', "has its rows inside 'data'."),
+        ('{"prompt": {"0": "a"}, "response": {"0": "b"}}', "is one object with numbered values"),
+        ('{"0": {"prompt": "a"}}', "is one object with numbered values"),
         ("true", "is neither a list of rows nor an LMFlow dataset."),
         (TEXT + "x", "line 1, column"),
     ],
@@ -104,7 +106,7 @@ def test_files_read_as_json_does(rows: list[Any]) -> None:
 
 
 def test_a_row_that_is_too_long_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """So memory is limited by the length of a row, except for `.json`."""
+    """So memory is limited by the length of a row."""
     monkeypatch.setattr(readers, "MAX_ROW_BYTES", 2**20)
     long = json.dumps({"text": "x" * 2**21})
     short = json.dumps({"text": "y"})
@@ -113,7 +115,7 @@ def test_a_row_that_is_too_long_is_refused(tmp_path: Path, monkeypatch: pytest.M
     assert [row.line for row in rows] == [1, 2, 3]
     assert [row.problem[:22] for row in _read(tmp_path, f"[{short},\n{long}]", "a.json")] == [
         "",
-        "is longer than 1 MiB. ",
+        "line 2: a row is longe",
     ]
 
 
@@ -173,7 +175,7 @@ def test_not_utf8(tmp_path: Path) -> None:
     (row,) = _read(tmp_path, b'{"type": "\xff"}', "a.json")
     assert row.problem.startswith("is not UTF-8 text")
     (row,) = _read(tmp_path, b"question;answer\na;\xfc\n", "a.csv")
-    assert row.problem.endswith("Save it as UTF-8. In Excel, choose the file type CSV UTF-8.")
+    assert row.problem.endswith("set encoding=cp1252.")
     rows = _read(tmp_path, b'{"a": 1}\n{"b": "\xff"}\n{"c": 1}', "a.jsonl")
     assert [row.line for row in rows if row.text is None] == [2]
 
@@ -205,12 +207,12 @@ def test_json_rows_and_error_positions_are_in_characters(tmp_path: Path, space: 
     assert error.problem.startswith("line 3, column 7:")
 
 
-def test_an_invalid_byte_is_never_given_a_wrong_position(tmp_path: Path) -> None:
+def test_a_late_invalid_byte_is_found(tmp_path: Path) -> None:
     start = ('\ufeff[{"text": "' + "中" * 2**20).encode()  # some of these straddle two buffers
     assert _values(_read(tmp_path, start + b'"}]', "a.json")) == [{"text": "中" * 2**20}]
     for name, ending in [("a.json", b'\xa3"}]'), ("a.json", b"\xe4\xb8"), ("a.jsonl", b'\xa3"}]')]:
         (row,) = _read(tmp_path, start + ending, name)
-        assert f"(byte {len(start)}" in row.problem
+        assert row.problem.startswith("is not UTF-8 text")
     *_, row = _read(tmp_path, b"a,b\n" * 10_000 + b"\xa3,c\n", "a.csv")
     assert row.index == -1
     assert "byte" not in row.problem
@@ -226,4 +228,38 @@ def test_an_emoji_does_not_multiply_the_memory_of_a_json_file(tmp_path: Path) ->
         _, peak = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()
-    assert peak < 3 * file.stat().st_size
+    assert peak < file.stat().st_size
+
+
+@pytest.mark.parametrize("name", ["a.json", "a.jsonl"])
+@pytest.mark.parametrize("layout", ["list", "indented list", "indented rows", "cr"])
+def test_json_has_the_same_rows_under_either_name(tmp_path: Path, name: str, layout: str) -> None:
+    texts = {
+        "list": json.dumps([ROW, ROW]) + "\n",
+        "indented list": json.dumps([ROW, ROW], indent=2),
+        "indented rows": 2 * (json.dumps(ROW, indent=2) + "\n"),
+        "cr": 2 * (json.dumps(ROW) + "\r"),
+    }
+    assert _values(_read(tmp_path, texts[layout], name)) == [ROW, ROW]
+
+
+@pytest.mark.parametrize("row", [ROW, {"text": "a", "entities": [{"start": 0}]}, {**ROW, "tools": [{"name": "f"}]}])
+def test_a_json_file_may_be_one_row(tmp_path: Path, row: dict[str, Any]) -> None:
+    assert _values(_read(tmp_path, json.dumps(row, indent=1), "a.json")) == [row]
+
+
+@pytest.mark.parametrize("chunk_chars", range(8, 40))
+def test_json_rows_keep_their_text_wherever_a_chunk_ends(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, chunk_chars: int
+) -> None:
+    monkeypatch.setattr("raylm.storage.json_rows._CHUNK_CHARS", chunk_chars)
+    text = r'{"a": [24.50, -1e-05, false, null], "b": "\ud83d\udc4b \" é"}'
+    rows = _read(tmp_path, "[" + ",\n".join([text] * 9) + "]", "a.json")
+    assert [(row.line, row.text) for row in rows] == [(line, text) for line in range(1, 10)]
+
+
+@pytest.mark.parametrize("start", [b"", b'[{"text": "'])
+def test_endless_json_is_refused_after_one_row(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, start: bytes) -> None:
+    monkeypatch.setattr(readers, "MAX_ROW_BYTES", 2**20)
+    (row,) = _read(tmp_path, gzip.compress(start + b" " * 2**23), "a.json.gz")
+    assert "longer than 1 MiB" in row.problem

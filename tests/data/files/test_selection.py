@@ -120,7 +120,7 @@ EXPECTED = {
 
 
 def test_every_setting_with_every_kind_of_source(root: str) -> None:
-    assert {"path", "weight", "sheet", "image_folder", *dict(SETTINGS)} == SourceConfig.model_fields.keys()
+    assert {"path", "weight", "sheet", "encoding", "image_folder", *dict(SETTINGS)} == SourceConfig.model_fields.keys()
     for kind in ["splits/train.jsonl"] if root.startswith("http") else EXPECTED:
         path = f"{root}/{kind}"
         assert read_letters(path) == "abcd", kind

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from raylm.data.files.readers import read_rows
+from raylm.data.files.readers import has_plain_lines, read_rows
 from raylm.data.streaming.index import _join_ranges
 from raylm.data.streaming.pieces import DataPiece, copy_rows, parse_piece, read_range, scan_range
 from raylm.data.tokenization.raw_tables import build_raw_table
@@ -19,7 +19,7 @@ from raylm.storage.files import LFS_START
 BOM = "\ufeff".encode()
 MAX_ROW_BYTES = 40
 FRAGMENTS = [b"\n", b"\n", b"\r\n", b"\r", b" ", b"\t", b"\0", BOM, b"\xff", b"{}", "é€\u2028😀".encode(), b"x" * 19]
-CONTENTS = st.lists(st.sampled_from(FRAGMENTS), max_size=40).map(b"".join)
+CONTENTS = st.lists(st.sampled_from(FRAGMENTS), max_size=40).map(b"".join).filter(has_plain_lines)
 
 
 @pytest.fixture(scope="module")
@@ -45,7 +45,7 @@ def _assert_rows_of_file(file: Path, pieces: Sequence[DataPiece], tables: Sequen
 
 @given(CONTENTS, st.integers(1, 60), st.integers(1, 4))
 @example(b"", 4, 1)
-@example(BOM + b"\n" + BOM + b"\n", 4, 1)  # only the first of these lines is blank
+@example(BOM + b"\n" + BOM + b"\n", 4, 1)
 @example(b"a\n" + b"x" * 200 + b"\nb\n" + b" " * 200 + b"\nc", 8, 2)
 @example(b"x" * 39 + b"\n" + b"x" * 40 + b"\n" + b"x" * 41 + b"\n" + b"x" * 40, 1, 3)
 def test_ranges_have_the_rows_of_the_file(file: Path, content: bytes, piece_bytes: int, pieces_per_range: int) -> None:
