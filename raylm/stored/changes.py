@@ -33,5 +33,10 @@ CHANGES: list[Change] = [
     Added("checkpoint", "auto_precision", was=None),
     Added("checkpoint", "unfit_precisions", was=None),
     Added("export record", "unfit_precisions", was=None),
+    Added("settings", "data.encoding", was=None),
+    Added("settings", "data.train.*.encoding", was=None),
+    Added("settings", "data.eval.*.encoding", was=None),
+    Added("inference settings", "encoding", was=None),
+    Added("inference settings", "data.*.encoding", was=None),
 ]
 """An entry's `kind` is the name of a `Stored` type, or `settings` for training settings wherever they're stored."""
