@@ -47,6 +47,7 @@ class _Rules(NamedTuple):
     finds_images: bool = False
     skips_links: bool = False
     column_syntax: str = ""
+    checks_content: bool = True
 
 
 class Use(Enum):
@@ -61,7 +62,9 @@ class Use(Enum):
     """An evaluation task's rows, whose columns the task names itself."""
     GENERATION = _Rules(by_line=True, finds_images=True)
     SCORING = _Rules(by_line=True)
-    CORPUS = _Rules(column_syntax=_OWN_COLUMNS)
+    CORPUS = _Rules(column_syntax=_OWN_COLUMNS, checks_content=False)
+    REVIEW = _Rules(for_training=True, finds_images=True, checks_content=False)
+    """The rows that a run has already trained on."""
     CONVERSION = _Rules(finds_images=True, skips_links=True, column_syntax="`--columns {pairs}`")
 
 
@@ -126,7 +129,7 @@ class FileDataset:
         _ = self.row_tokenizer
 
     def read_first_rows(self, file: int = 0) -> list[FileRow]:
-        """Returns a file's first rows, parsed. Raises DataError if their detected format leaves content unused."""
+        """Returns a file's first rows, parsed."""
         return read_first_rows(self.files[file], self.config.role_map)
 
     def read_rows(self) -> Iterator[FileRow]:
@@ -233,6 +236,8 @@ def open_dataset(
         expects_images=model is not None and use is not Use.PROMPTS,  # rewards may use any column
         skips_links=rules.skips_links,
     )
+    if not rules.checks_content:
+        files = [replace(file, checked_columns=None) for file in files]
     config = config or DataConfig.model_construct(train=tuple(sources))
     if rules.column_syntax or len(config.train) + len(config.eval) > 1:
         syntax = rules.column_syntax or f"`{{overrides}}` if all datasets have these columns, or else {_OWN_COLUMNS}"

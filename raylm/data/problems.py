@@ -2,9 +2,10 @@
 
 import json
 import traceback
+from collections.abc import Sequence
 from enum import StrEnum
 
-from raylm.errors import RaylmError
+from raylm.errors import RaylmError, join_names
 
 DROPPED_THINKING = "an assistant turn's thinking"
 OMITTED_TURNS = "assistant turns beyond data.max_seq_len"
@@ -52,6 +53,10 @@ class LayoutProblem(RowProblem):
     """A row whose columns don't match a format. If all rows have one, data/detection/advice.py suggests a mapping."""
 
 
+class UnusedContent(RowProblem):
+    """A row with content in a column that its detected format ignores."""
+
+
 class UnusedRow(RowProblem):
     """A row that's dropped for a reason other than being malformed."""
 
@@ -79,6 +84,11 @@ def as_row_problem(error: Exception) -> RowProblem:
         return RowProblem("has an integer with too many digits.")
     trace = "".join(traceback.format_exception(error))
     return UnusedRow(DropReason.INTERNAL_ERROR, f"hit an internal error in raylm.\n{trace}Please report this bug.")
+
+
+def list_bad_rows(positions: Sequence[str], among: str = "rows") -> str:
+    """Returns a sentence with a leading space that counts and lists several bad rows. For one row, it's empty."""
+    return f" {len(positions):,} {among} can't be used: {join_names(positions)}." if len(positions) > 1 else ""
 
 
 def as_utf8(text: str) -> str:

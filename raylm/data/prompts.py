@@ -5,7 +5,6 @@ Every format in data/formats/parse.py works. Unlike in SFT, the completion is op
 """
 
 import json
-import logging
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
@@ -44,8 +43,6 @@ from raylm.data.problems import LayoutProblem, RowProblem
 from raylm.data.schema import Message, Tool, format_as_text, load_json, starts_with_markup
 from raylm.data.templates.resolve import AUTO, PLAIN
 from raylm.errors import DataError
-
-logger = logging.getLogger(__name__)
 
 _PROMPT_KEYS = {*PROMPT_SOURCE_KEYS, *PROMPT_COLUMN_KEYS, "history", "functions", "chat"}
 _ANSWER_KEYS = {*COMPLETION_KEYS, "chosen_messages", "preferred_output"} - {"rejected"}
@@ -167,17 +164,19 @@ class PromptParser:
         aliases = self.file.aliases if self.file else {}
         own_names = find_own_names(row, aliases)
         renamed = rename_columns(row, {}, aliases) if aliases else row
+        is_complete = self.use.has_rewards and renamed.get("prompt") is not None
         try:
-            if self.use.has_rewards and format_name == "auto" and renamed.get("prompt") is not None:
+            if is_complete and format_name == "auto":
                 parsed = parse_prompt_column(renamed, self.role_map)
             else:
                 parsed = parse_prompt_row(renamed, format_name, self.role_map)
                 self._check_prompt_is_read(parsed)
         except RowProblem as problem:
             raise name_columns_in(problem, {**own_names, **self.columns}) from None
-        if self.file:
-            parsed = self.file.resolve_images(parsed)
-        return replace(parsed, ignored_columns=tuple(own_names.get(key, key) for key in parsed.ignored_columns))
+        parsed = replace(parsed, ignored_columns=tuple(own_names.get(key, key) for key in parsed.ignored_columns))
+        if self.file and not is_complete:
+            self.file.check_late_content(parsed, row, self.use.may_omit)
+        return self.file.resolve_images(parsed) if self.file else parsed
 
     def build_prompt(self, row: Mapping[str, Any], declared_format: str = "") -> DatasetPrompt:
         """Returns the prompt of a row.
@@ -247,14 +246,8 @@ class PromptParser:
                 raise LayoutProblem(f"has a column set as {key}, but its other columns match a format without it.")
 
 
-def check_prompt_columns(
-    files: Sequence[SourceFile], role_map: Mapping[str, str], use: PromptUse, *, may_leave_content: bool = False
-) -> None:
-    """Raises DataError if a dataset's first rows have no prompts, or if these leave out a content column.
-
-    Args:
-        may_leave_content: Makes the latter a warning.
-    """
+def check_prompt_columns(files: Sequence[SourceFile], role_map: Mapping[str, str], use: PromptUse) -> None:
+    """Raises DataError if a dataset's first rows have no prompts, or if these leave out a content column."""
 
     def parse(raw: RawRow, file: SourceFile) -> ParsedRow:
         parser = PromptParser(file.format, file.columns, AUTO, role_map, None, "last", file=file, use=use)
@@ -265,13 +258,8 @@ def check_prompt_columns(
 
     check_layout(files, parse, PROMPTS)
     hint = "If only a reward function needs a column, name it as an argument." if use.has_kwargs else ""
-    try:
-        for file in select_sampled_files(files):
-            check_content(file, parse, PROMPTS, use.may_omit, hint)
-    except DataError as error:
-        if not may_leave_content:
-            raise
-        logger.warning("%s", error)
+    for file in select_sampled_files(files):
+        check_content(file, parse, PROMPTS, use.may_omit, hint)
 
 
 def parse_chat_messages(messages: Sequence[Mapping[str, Any]]) -> list[Message]:

@@ -16,8 +16,8 @@ from raylm.data.detection.rows import FileRow
 from raylm.data.duplicates.texts import read_row_text
 from raylm.data.files.readers import format_position
 from raylm.data.formats.hashes import SplitHashes, hash_row
-from raylm.data.problems import BARE_ROWS, ERROR_REASONS
-from raylm.data.prompts import PromptUse, check_prompt_columns, is_trained_bare
+from raylm.data.problems import BARE_ROWS, ERROR_REASONS, UnusedContent
+from raylm.data.prompts import NO_REWARDS, PromptUse, check_prompt_columns, is_trained_bare
 from raylm.data.schema import MESSAGE_LISTS
 from raylm.data.templates.resolve import AUTO, PLAIN, applies_to_text2text
 from raylm.data.tokenization.source import TokenizerSource
@@ -164,10 +164,15 @@ def read_dataset_jobs(config: EvaluateConfig, folder: str | None = None, model: 
     for source in config.data:
         dataset = open_dataset([source], use, "the data setting", config=_as_dataset(config, ()).config, model=weights)
         dataset.log_layouts()
-        dataset.check_columns(PROMPTS if has_only_prompts else SUPERVISED)
         files = dataset.files
+        if has_only_prompts and not config.rewards:
+            check_prompt_columns(files, config.role_map, NO_REWARDS)
+        else:
+            dataset.check_columns(PROMPTS if has_only_prompts else SUPERVISED)
         all_rows = read_source_rows(files, None)
         source_rows = spread_rows(all_rows, config.max_rows)
+        if not has_only_prompts:
+            _check_late_content(dataset, source_rows)
         first = None if config.rewards else _read_first_row(config, files, is_needed=not has_only_prompts)
         is_plain = _is_bare(first, config.template, folder)
         if is_plain and config.template not in (AUTO, PLAIN):
@@ -211,7 +216,7 @@ def check_jobs(config: EvaluateConfig, jobs: Sequence[Job]) -> None:
         if job.task and job.task.rewards:
             use = _check_task_rewards(job.task.rewards, job.rows[0].row, has_server=config.has_server)
             if job.task.data in config.data:  # the prompt of a declared task names its columns
-                check_prompt_columns(job.files, config.role_map, use, may_leave_content=True)
+                check_prompt_columns(job.files, config.role_map, use)
     names = [job.name for job in jobs]
     for name in names:
         if names.count(name) > 1:
@@ -308,21 +313,33 @@ def _is_bare(first: FileRow | None, template: str, folder: str | None) -> bool:
     return is_trained_bare(first.row, has_template=has_template, wraps_text2text=wraps_text2text)
 
 
+def _check_late_content(dataset: FileDataset, rows: Sequence[SourceRow]) -> None:
+    """Raises DataError for content that the check of the first rows couldn't see."""
+    for row in rows:
+        try:
+            dataset.parse(row.file, row.raw)
+        except UnusedContent as error:
+            where = format_position(dataset.files[row.file].path, row.raw.index, row.raw.line)
+            raise DataError(where, error.problem, error.remedy) from None
+        except Exception:  # any other problem becomes the row's result
+            continue
+
+
 def _read_first_row(config: EvaluateConfig, files: Sequence[SourceFile], *, is_needed: bool) -> FileRow | None:
     """Returns the first usable row, which decides how a dataset is scored.
 
     Raises:
-        DataError: It `is_needed`, but it's a labeled completion, or a malformed row comes before it.
+        DataError: It `is_needed`, but it's a labeled completion, or there are only malformed rows.
     """
-    for first in _as_dataset(config, files).read_first_rows():
-        if is_needed and first.reason in ERROR_REASONS:
-            raise DataError(first.where, first.problem)
-        if is_needed and first.row_kind == LABELED:
-            remedy = "Set data to preference pairs or conversations."
-            raise DataError(first.where, "is a labeled completion, which can't be scored.", remedy)
-        if first.row:
-            return first
-    return None
+    rows = _as_dataset(config, files).read_first_rows()
+    first = next((row for row in rows if row.row), None)
+    malformed = next((row for row in rows if row.reason in ERROR_REASONS), None)
+    if is_needed and malformed and not first:
+        raise DataError(malformed.where, malformed.problem)
+    if is_needed and first and first.row_kind == LABELED:
+        remedy = "Set data to preference pairs or conversations."
+        raise DataError(first.where, "is a labeled completion, which can't be scored.", remedy)
+    return first
 
 
 def _as_dataset(config: EvaluateConfig, files: Sequence[SourceFile]) -> FileDataset:

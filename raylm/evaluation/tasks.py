@@ -19,8 +19,8 @@ from raylm.data.detection.resolve import SourceFile
 from raylm.data.files.readers import READERS, RawRow, format_position, read_rows
 from raylm.data.formats.images import PLACEHOLDER, describe_image, inspect_image, locate_image
 from raylm.data.formats.reasoning import split_reasoning
-from raylm.data.problems import RowProblem, as_row_problem
-from raylm.data.prompts import PromptParser, PromptUse, format_answer, serialize_reward_arguments
+from raylm.data.problems import RowProblem, as_row_problem, list_bad_rows
+from raylm.data.prompts import NO_REWARDS, PromptParser, PromptUse, format_answer, serialize_reward_arguments
 from raylm.data.schema import IMAGE_MARK, Message, load_json, starts_with_markup, strip_markup_ends
 from raylm.errors import ConfigError, DataError, first_line, join_names, suggest_name
 from raylm.inference.backends.protocol import add_system_prompt
@@ -268,9 +268,10 @@ def build_dataset_questions(
         reads_images: Turn it off if the questions won't be asked.
 
     Raises:
-        DataError: A row is malformed, has an unreadable image, or already has the chat template applied.
+        DataError: Rows are malformed, have an unreadable image, or already have the chat template applied.
     """
     questions = []
+    problems: dict[str, str] = {}
     for row in rows:
         file = files[row.file]
         parser = PromptParser(
@@ -282,7 +283,7 @@ def build_dataset_questions(
             "last",
             accepts_images=True,
             file=file,
-            use=PromptUse(has_rewards=bool(config.rewards)),
+            use=PromptUse(has_rewards=True) if config.rewards else NO_REWARDS,
         )
         try:
             if row.raw.text is None:
@@ -298,8 +299,8 @@ def build_dataset_questions(
             if any(starts_with_markup(message["content"]) for message in dataset_prompt.messages[-1:]):
                 raise RowProblem("has a prompt with the chat template already applied.", "Write it as messages.")
         except Exception as error:
-            position = format_position(file.path, row.raw.index, row.raw.line)
-            raise DataError(position, str(as_row_problem(error))) from None
+            problems[format_position(file.path, row.raw.index, row.raw.line)] = str(as_row_problem(error))
+            continue
         prompt: Prompt = list(dataset_prompt.messages) if dataset_prompt.text is None else dataset_prompt.text
         messages = list(dataset_prompt.messages) or build_messages(prompt, None)
         options = {
@@ -320,6 +321,8 @@ def build_dataset_questions(
             image_digests=image_digests,
         )
         questions.append(question)
+    if positions := list(problems):
+        raise DataError(positions[0], problems[positions[0]] + list_bad_rows(positions))
     return questions
 
 

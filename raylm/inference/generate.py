@@ -153,7 +153,7 @@ def check_generation(config: GenerateConfig) -> CheckedGeneration:
     files = dataset.files
     _check_output_is_no_input(config, files)
     dataset.log_layouts()
-    check_prompt_columns(files, config.role_map, NO_REWARDS, may_leave_content=True)
+    check_prompt_columns(files, config.role_map, NO_REWARDS)
     located = located.use_prompt(config)
     max_tokens = choose_max_tokens(config.max_tokens, [located], is_dataset=bool(config.data))
     load = _measure_load(config, files, max_tokens)

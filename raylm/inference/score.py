@@ -22,8 +22,9 @@ from raylm.config.objective import SUPERVISED
 from raylm.config.score import ScoreConfig
 from raylm.config.shared import ModelConfig
 from raylm.data.dataset import Use, open_dataset
-from raylm.data.detection.advice import check_layout
-from raylm.data.detection.resolve import SourceFile, check_files_exist
+from raylm.data.detection.advice import check_content, check_layout
+from raylm.data.detection.resolve import SourceFile, check_files_exist, select_sampled_files
+from raylm.data.detection.rows import parse_text
 from raylm.data.files.readers import RawRow
 from raylm.data.formats.parse import ParsedRow
 from raylm.data.formats.reasoning import get_final_answer
@@ -57,6 +58,9 @@ if TYPE_CHECKING:
     import ray.data
 
     from raylm.objectives.roles import ModelUse
+
+_ANSWERED_COLUMNS = {"messages", "prompt", "system", "tools", "answer", "answers"}
+"""The columns that are scored in a dataset that has answers next to its prompts."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,7 +105,7 @@ def run_scoring(config: ScoreConfig) -> ScoreResult:
     use = _check_model(config)
     config = read_like_run(config, find_record(folder, use.config.revision))
     files = open_dataset(config.data, Use.SCORING, "the data setting").files
-    check_layout(files, lambda raw, file: _parse_row(raw, file, config.role_map)[0], SUPERVISED)
+    _check_columns(files, config.role_map)
     use = replace(use, config=use.config.replace({"path": folder}))
     with ResultLog(
         config.output, fingerprint_inference(config, [folder], files), overwrite=config.overwrite
@@ -126,6 +130,22 @@ def _check_model(config: ScoreConfig) -> "ModelUse":
     use = ModelUse(COMMAND_REWARD_MODEL, model_config, config.max_seq_len, scores=True, label=config.label)
     check_classifier(use)
     return use
+
+
+def _check_columns(files: Sequence[SourceFile], role_map: Mapping[str, str]) -> None:
+    """Raises DataError if the columns match no format or leave content unused."""
+
+    def parse(raw: RawRow, file: SourceFile) -> ParsedRow:
+        row = load_json(raw.text or "")
+        answered = _parse_generated_row(row)
+        if not answered:
+            return parse_text(raw.text or "", raw.format, file, role_map)
+        is_generated = "completion" in row or "completions" in row  # raylm generate has checked its other columns
+        return replace(answered[0], ignored_columns=() if is_generated else tuple(row.keys() - _ANSWERED_COLUMNS))
+
+    check_layout(files, parse, SUPERVISED)
+    for file in select_sampled_files(files):
+        check_content(file, parse, SUPERVISED)
 
 
 def _score_all(config: ScoreConfig, use: "ModelUse", files: Sequence[SourceFile], result_log: ResultLog) -> None:

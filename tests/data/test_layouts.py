@@ -12,7 +12,7 @@ import yaml
 
 from raylm.config.data import SourceConfig
 from raylm.data.detection.resolve import list_files
-from raylm.data.detection.rows import read_first_rows
+from raylm.data.detection.rows import check_columns, read_first_rows
 from raylm.data.formats.parse import find_content, parse_row
 from raylm.data.prompts import PromptParser
 from raylm.data.templates.presets import PRESETS
@@ -199,7 +199,7 @@ def test_a_mapped_transcript_gives_a_conversation(tmp_path: Path, has_system_col
 def test_the_advice_to_ignore_a_column_keeps_the_chat_template(tmp_path: Path) -> None:
     source = {"path": str(write_rows(tmp_path / "a.jsonl", [{"input": "who?", "output": "me", "context": "A text."}]))}
     with pytest.raises(DataError) as error:
-        read_row(source)
+        check_columns(list_files([SourceConfig.model_validate(source)]), {})
     assert read_row(source | yaml.safe_load(re.findall("set `(.*?)`", str(error.value))[0])).row.may_be_chat
 
 

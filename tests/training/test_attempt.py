@@ -286,18 +286,6 @@ def test_records_of_windows_are_kept_only_for_the_same_data(start: Start, tmp_pa
     assert record.exists()
 
 
-@pytest.mark.usefixtures("ray_cluster")
-def test_unused_content_of_a_later_window_does_not_stop_the_count_of_steps(
-    start: Start, tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
-    rows = [{"prompt": f"question {number}", "completion": "yes"} for number in range(260)]
-    for row in rows[220:]:
-        row["context"] = "This is a text that the model should see first."
-    (tmp_path / "rows.jsonl").write_text("\n".join(map(json.dumps, rows)))
-    start({"data.piece_bytes": 4000, "data.window_bytes": 4000, "data.shuffle": False})
-    assert caplog.text.count("not used for training: the column context") == 1
-
-
 @pytest.mark.integration
 def test_a_changed_piece_is_named_on_another_machine(
     start: Start, bucket: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -3,18 +3,20 @@
 import json
 import re
 import shlex
-from collections import Counter
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections import Counter, defaultdict
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from itertools import groupby
-from typing import Any
 
 from raylm.config.objective import LABELED, PAIRS, PROMPTS, SUPERVISED
-from raylm.data.detection.columns import list_columns, suggest_columns
+from raylm.data.detection.columns import find_role_column, list_columns, suggest_columns
 from raylm.data.detection.resolve import (
     NEUTRAL_KEYS,
+    NUM_CHECKED_ROWS,
     SourceFile,
+    is_headerless,
+    load_objects,
     read_first_raw_rows,
     read_sample,
     select_sampled_files,
@@ -23,11 +25,11 @@ from raylm.data.files.readers import RENAME_FILE, TEXT_SUFFIXES, RawRow, format_
 from raylm.data.formats.content import is_frequent
 from raylm.data.formats.parse import FORMATS, MayOmit, ParsedRow, detect_format, find_content
 from raylm.data.formats.parse_prompts import detect_prompt_format
-from raylm.data.formats.renaming import Columns, get_mapped_columns, rename_columns
+from raylm.data.formats.renaming import Columns, fold_name, get_mapped_columns, rename_columns
 from raylm.data.problems import LayoutProblem, as_utf8
-from raylm.data.schema import load_json, parse_if_json
+from raylm.data.schema import load_json
 from raylm.errors import ColumnsError, DataError, join_names
-from raylm.storage.filesystem import get_suffix
+from raylm.storage.filesystem import format_path, get_suffix
 
 Parse = Callable[[RawRow, SourceFile], ParsedRow]
 """Parses a row as the command would. See `as_row_problem` for its errors."""
@@ -44,17 +46,35 @@ _PLAIN_NAME = re.compile(r"(?!(?i:null)$)\w[\w .-]*")
 
 def check_layout(files: Sequence[SourceFile], parse: Parse, kind: str) -> None:
     """Raises DataError if a dataset's columns make all of its sampled rows unusable as `kind`, a key of ROW_KINDS."""
+    for file in select_sampled_files(files):
+        check_whole_examples(file)
     for _, dataset in groupby(select_sampled_files(files), lambda file: file.source):
         if unplaced := _find_unplaced_row(list(dataset), parse):
             file, raw, problem = unplaced
             where = format_position(file.path, raw.index, raw.line)
             if get_suffix(file.path) in TEXT_SUFFIXES:
                 raise DataError(where, problem, f"This file is read as plain text. {RENAME_FILE}")
-            raise _advise(where, problem, file, parse, kind)
+            error = _advise(where, problem, file, parse, kind)
+            if file.is_guessed(raw.format) and is_headerless(file, load_objects(read_sample(file))):
+                problem = f"the first row looks like data, not column names. Add a header: {','.join(_KEYS[kind])}."
+                remedy = f"If it already is the header: {error.remedy}"
+                raise ColumnsError(format_path(file.path), problem, remedy)
+            raise error
+
+
+def check_whole_examples(file: SourceFile) -> None:
+    """Raises DataError if a file with a detected format has one message per row."""
+    if file.checked_columns and (role := find_role_column(load_objects(read_sample(file)))):
+        problem = (
+            f"has one message per row, with its role in the column {role}, but a row must be a whole conversation."
+        )
+        remedy = "Group each conversation's messages in a `messages` list. To use the texts alone, set `columns.text`."
+        raise DataError(format_path(file.path), problem, remedy)
 
 
 def check_content(file: SourceFile, parse: Parse, kind: str, may_omit: MayOmit | None = None, hint: str = "") -> None:
-    """Checks a file's sample for content that its detected format leaves unused. Later rows only get a warning.
+    """Checks a file's first rows for content that its detected format leaves unused. `SourceFile.check_late_content`
+    covers the rest.
 
     Args:
         may_omit: Set if the rows are used as prompts.
@@ -63,21 +83,27 @@ def check_content(file: SourceFile, parse: Parse, kind: str, may_omit: MayOmit |
     Raises:
         ColumnsError: A column with content is unused.
     """
-    sample = [raw for raw in read_sample(file) if file.is_guessed(raw.format)]
-    rows = {raw: (row, load_json(raw.text)) for raw in sample if raw.text and (row := _try_parse(parse, raw, file))}
-    unused = _find_unused_content(rows.values(), may_omit)
+    with_value = Counter[str]()
+    with_content = defaultdict[str, list[RawRow]](list)
+    for raw in read_sample(file, NUM_CHECKED_ROWS) if file.checked_columns else ():
+        if raw.text and (row := _try_parse(parse, raw, file)) and row.ignored_columns:
+            with_value.update(row.ignored_columns)
+            for name in find_content(row, load_json(raw.text), may_omit):
+                with_content[name].append(raw)
+    unused = [name for name, rows in with_content.items() if is_frequent(len(rows), with_value[name])]
     if not unused:
         return
-    first = next(raw for raw in rows if set(unused).intersection(find_content(*rows[raw], may_omit)))
-    _, instance = rows[first]
+    first = with_content[unused[0]][0]
+    instance = load_json(first.text or "")
     renamed = rename_columns(instance, file.columns, file.aliases)
     format_name = detect_prompt_format(renamed) if may_omit else detect_format(renamed)
     names = join_names(unused)
     subject = f"the column {names}, which has" if len(unused) == 1 else f"the columns {names}, which have"
     problem = f"the detected format {format_name} does not use {subject} content."
     explicit = f"format: {format_name}"
-    if format_name in ("text2text", "prompt_completion"):  # naming these would also turn off the chat template
-        columns = {key: key for key in FORMATS[format_name].keys if key in renamed}
+    guessed = {key: name for name, key in file.aliases.items() if key != fold_name(name)}
+    if guessed or format_name in ("text2text", "prompt_completion"):  # `format` turns off guesses, or the chat template
+        columns = {key: guessed.get(key, key) for key in FORMATS[format_name].keys if key in renamed}
         explicit = f"columns: {json.dumps({**columns, **file.columns}, ensure_ascii=False)}"
     error = _advise(format_position(file.path, first.index, first.line), problem, file, parse, kind, unused)
     error.replace_remedy(f"{error.remedy} To ignore that content, set `{explicit}` for this dataset. {hint}".rstrip())
@@ -106,19 +132,12 @@ def _try_parse(parse: Parse, raw: RawRow, file: SourceFile) -> ParsedRow | None:
     return None
 
 
-def _find_unused_content(rows: Collection[tuple[ParsedRow, Mapping[str, Any]]], may_omit: MayOmit | None) -> list[str]:
-    """Returns the unused columns that often have content."""
-    with_value = Counter(name for row, _ in rows for name in row.ignored_columns)
-    with_content = Counter(name for row, instance in rows for name in find_content(row, instance, may_omit))
-    return [name for name, count in with_content.items() if is_frequent(count, with_value[name])]
-
-
 def _advise(
     where: str, problem: str, file: SourceFile, parse: Parse, kind: str, unused: Collection[str] = ()
 ) -> ColumnsError:
     """Returns an error that suggests a mapping, or else lists the columns to choose from."""
-    sample = read_sample(file)
-    rows = [row for raw in sample if isinstance(row := parse_if_json(raw.text), dict)]
+    sample = read_sample(file, NUM_CHECKED_ROWS) if unused else read_sample(file)
+    rows = load_objects(sample)
     neutral = {key: names for key, names in file.columns.items() if key in NEUTRAL_KEYS}
     keys = _KEYS[kind] if file.format == "auto" else FORMATS[file.format].keys
     columns = suggest_columns(rows, keys, content=unused, taken=get_mapped_columns(neutral))

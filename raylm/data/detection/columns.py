@@ -3,6 +3,7 @@
 A guess is applied without asking, so only clear cases get one. The others get a suggestion in an error.
 """
 
+import re
 from collections.abc import Collection, Mapping, Sequence
 from itertools import islice
 from typing import Any
@@ -23,6 +24,7 @@ from raylm.data.column_names import (
 )
 from raylm.data.formats.content import (
     LABEL_COLUMNS,
+    flatten_texts,
     has_value,
     is_boolean,
     is_content,
@@ -45,6 +47,11 @@ from raylm.data.problems import LayoutProblem, RowProblem
 
 Rows = Sequence[Mapping[str, Any]]
 FORMAT_KEYS = {"history", "functions", "margin", *PROMPT_COLUMN_KEYS}.union(*(spec.keys for spec in FORMATS.values()))
+_PHRASE = re.compile(r" (a|an|this|my|me|is|are) |^\S+ (the|you|I) |^(I|My) \S+ ")
+"""Shows that a few words without punctuation, such as `Write a poem`, aren't a name."""
+_ROLE_COLUMNS = ("role", "speaker", "from", "sender", "author")
+_USERS = frozenset(("user", "human", "prompter", "customer", "client"))
+_ASSISTANTS = frozenset(("assistant", "gpt", "bot", "ai", "model", "agent", "support"))
 
 
 def match_spelling(rows: Rows, columns: Columns) -> Aliases:
@@ -100,6 +107,25 @@ def guess_caption(rows: Rows) -> Aliases:
     return {names[0]: "prompt" if is_prompt else "text"}
 
 
+def lacks_header(rows: Rows) -> bool:
+    """Returns whether a sheet's header looks like data: it has a sentence, or a label that other rows have too."""
+    names = [name for name in list_columns(rows) if not _is_id_or_blank(name, rows)]
+    body = [row for row in rows if list(row) != list(row.values())]
+    return any(is_content("", name) or _PHRASE.search(name) or name in collect_values(name, body) for name in names)
+
+
+def find_role_column(rows: Rows) -> str:
+    """Returns the column that says who's speaking if each row is a single message, or else an empty string."""
+    for name in list_columns(rows):
+        values = {str(value).strip().lower() for value in collect_values(name, rows)}
+        is_role = "assistant" in values or not set(read_name(name).stem).isdisjoint(_ROLE_COLUMNS)
+        if is_role and values & _USERS and values & _ASSISTANTS:
+            others = _find_longest_values(drop_columns(rows, [name]))
+            texts = [value for other, value in others.items() if _has_content(other, rows)]
+            return name if len(texts) < 2 and not any(map(is_messages, texts)) else ""
+    return ""
+
+
 def suggest_columns(rows: Rows, keys: Sequence[str], *, content: Collection[str], taken: Collection[str]) -> Columns:
     """Returns a likely `columns` setting, or an empty one. The values show which columns matter, and these are taken
     in order, unless their names say otherwise.
@@ -111,6 +137,7 @@ def suggest_columns(rows: Rows, keys: Sequence[str], *, content: Collection[str]
     """
     values = _find_longest_values(drop_columns(rows, taken))
     names = [name for name in values if not _is_id_or_blank(name, rows)]
+    names.sort(key=lambda name: _is_annotation(name, values[name]))
     texts = [name for name in names if name in content or _has_content(name, rows)]
     if any(is_messages(values[name]) for name in texts):
         return {"messages": texts[0]} if len(texts) == 1 else {}
@@ -232,7 +259,15 @@ def _can_be_turn(name: str, value: JsonValue) -> bool:
 
 
 def _is_short_turn(name: str, value: JsonValue) -> bool:
-    return _can_be_turn(name, value) and (_is_words(value) or _read_role(name) in COMPLETION_PARTS)
+    is_text = _can_be_turn(name, value) and (_is_words(value) or _read_role(name) in COMPLETION_PARTS)
+    return is_text or _is_annotation(name, value)
+
+
+def _is_annotation(name: str, value: JsonValue) -> bool:
+    """Whether a column has lists or objects that a model could learn to extract, such as entities."""
+    value = parse_container(value)
+    has_words = isinstance(value, list | dict) and any(map(_is_words, flatten_texts(value)))
+    return has_words and not is_messages(value) and _read_role(name) == OTHER and not read_name(name).is_metadata
 
 
 def _is_words(value: JsonValue) -> bool:

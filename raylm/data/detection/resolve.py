@@ -3,7 +3,7 @@
 import logging
 import shlex
 from collections import Counter
-from collections.abc import Callable, Hashable, Sequence
+from collections.abc import Callable, Hashable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from difflib import get_close_matches
 from functools import cache, lru_cache
@@ -18,6 +18,7 @@ from raylm.data.detection.columns import (
     guess_caption,
     guess_response,
     guess_roles,
+    lacks_header,
     list_columns,
     match_spelling,
 )
@@ -29,8 +30,9 @@ from raylm.data.detection.image_columns import (
     select_nearest_images,
 )
 from raylm.data.files.listing import IMAGE_SUFFIX, check_readable, fingerprint_file
-from raylm.data.files.readers import LINES, READERS, TEXT_SUFFIXES, RawRow, ReadOptions, read_rows
+from raylm.data.files.readers import LINES, READERS, SHEET_SUFFIXES, TEXT_SUFFIXES, RawRow, ReadOptions, read_rows
 from raylm.data.files.selection import select_files
+from raylm.data.formats.content import has_value
 from raylm.data.formats.images import (
     IGNORE_IMAGES,
     IMAGE_VALUES,
@@ -39,7 +41,7 @@ from raylm.data.formats.images import (
     locate_folder,
     locate_message_images,
 )
-from raylm.data.formats.parse import ParsedRow, check_format
+from raylm.data.formats.parse import MayOmit, ParsedRow, check_format, find_content
 from raylm.data.formats.renaming import (
     IMAGE_KEYS,
     PROMPT_SOURCE_KEYS,
@@ -50,7 +52,7 @@ from raylm.data.formats.renaming import (
     name_columns,
     respell_columns,
 )
-from raylm.data.problems import RowProblem
+from raylm.data.problems import RowProblem, UnusedContent
 from raylm.data.schema import MESSAGE_LISTS, parse_if_json
 from raylm.errors import DataError, join_names, suggest_name
 from raylm.storage.endpoints import explain_unnamed, is_named
@@ -65,6 +67,8 @@ NEUTRAL_KEYS = frozenset((*IMAGE_KEYS, "id"))
 """Keys of `columns` that say nothing about the format of the texts."""
 NUM_FIRST_ROWS = 200
 """Number of rows per file from which its columns are decided."""
+NUM_CHECKED_ROWS = 5000
+"""Number of rows per file from which its unused columns are judged to be content or metadata."""
 _MAX_SAMPLE_CHARS = 2**22
 _NUM_FIRST_FILES = 8
 """Number of a dataset's files that are sampled even if they look alike."""
@@ -85,6 +89,8 @@ class SourceFile:
         aliases: The columns that `decide_columns` has mapped.
         image_folder: Its `image_folder` setting, made absolute and ending with a slash, or empty.
         is_sampled: Whether its columns were decided from its own rows, rather than from a similar file's.
+        checked_columns: The columns with a value in the first NUM_CHECKED_ROWS rows, which advice.py judges.
+            None if any column may be left unused.
     """
 
     path: str
@@ -97,6 +103,15 @@ class SourceFile:
     aliases: Aliases = field(default_factory=dict)
     image_folder: str = ""
     is_sampled: bool = field(default=True, compare=False)
+    checked_columns: frozenset[str] | None = field(default=None, compare=False)
+
+    def check_late_content(self, row: ParsedRow, instance: Mapping[str, Any], may_omit: MayOmit | None = None) -> None:
+        """Raises UnusedContent if a row leaves out content in a column that the file's first rows didn't have."""
+        if self.checked_columns is None or self.checked_columns.issuperset(row.ignored_columns):
+            return
+        if names := [name for name in find_content(row, instance, may_omit) if name not in self.checked_columns]:
+            remedy = "Set `columns` to the columns that you want, with or without it."
+            raise UnusedContent(f"the detected format does not use the column {names[0]}, which has content.", remedy)
 
     def resolve_images(self, row: ParsedRow) -> ParsedRow:
         """Returns a row whose image paths lead to `image_folder`. Raises RowProblem if one isn't safe to open."""
@@ -123,7 +138,7 @@ class SourceFile:
     def get_row_settings(self) -> dict[str, Any]:
         """Returns the values that determine the rows of the file, for fingerprints."""
         settings = asdict(replace(self, weight=1.0))
-        del settings["column_syntax"], settings["is_sampled"]
+        del settings["column_syntax"], settings["is_sampled"], settings["checked_columns"]
         return settings
 
 
@@ -205,7 +220,7 @@ def decide_columns(
         DataError: The file can't be read, it's unclear which images to use, or the model can't see them.
     """
     sample = read_sample(file)
-    rows = [row for raw in sample if isinstance(row := parse_if_json(raw.text), dict)]
+    rows = load_objects(sample)
     columns = respell_columns(file.columns, set(list_columns(rows)))
     unmapped = drop_columns(rows, get_mapped_columns(columns))
     images = find_image_columns(unmapped, file.image_folder or file.path)
@@ -229,7 +244,9 @@ def decide_columns(
     spelling = match_spelling(texts if chosen else rows, columns)
     roles: Aliases = {}
     if rows and file.is_guessed(sample[0].format):
-        roles = guess_roles(texts)
+        checked = load_objects(read_sample(file, NUM_CHECKED_ROWS))
+        file = replace(file, checked_columns=frozenset(key for row in checked for key in row if has_value(row[key])))
+        roles = {} if is_headerless(file, texts) else guess_roles(texts)
         if has_images and not roles:
             roles = guess_caption(texts)
     if file.format == "auto" and columns.keys() - NEUTRAL_KEYS == {"prompt"}:
@@ -240,6 +257,11 @@ def decide_columns(
         if suspected and accepts_images():
             raise _explain_suspected_column(suspected[0], rows, file.path)
     return replace(file, columns=columns, aliases=aliases)
+
+
+def is_headerless(file: SourceFile, rows: Rows) -> bool:
+    """Returns whether a file is a sheet whose first row looks like data."""
+    return get_suffix(file.path) in SHEET_SUFFIXES and lacks_header(rows)
 
 
 def _explain_suspected_column(name: str, rows: Rows, path: str) -> DataError:
@@ -284,15 +306,20 @@ def _warn_of_unnamed_images(source: SourceConfig, first: SourceFile, images: Seq
         warn_once(logger, f"{format_path(source.path)}: these images aren't used: {join_names(images)}.")
 
 
-def read_sample(file: SourceFile) -> list[RawRow]:
+def load_objects(sample: Sequence[RawRow]) -> Rows:
+    """Returns the rows that are JSON objects, decoded."""
+    return [row for raw in sample if isinstance(row := parse_if_json(raw.text), dict)]
+
+
+def read_sample(file: SourceFile, count: int = NUM_FIRST_ROWS) -> list[RawRow]:
     """Returns a file's first rows, whichever slice of it is used. Raises DataError if the disk or network fails."""
     if get_suffix(file.path) in TEXT_SUFFIXES:  # it has no columns to decide
         return []
-    return read_first_raw_rows(replace(file, options=ReadOptions(sheet=file.options.sheet)))
+    return read_first_raw_rows(replace(file, options=ReadOptions(sheet=file.options.sheet)), count)
 
 
-def read_first_raw_rows(file: SourceFile) -> list[RawRow]:
-    """Returns the first NUM_FIRST_ROWS rows of a file's slice, or fewer if they're very long.
+def read_first_raw_rows(file: SourceFile, count: int = NUM_FIRST_ROWS) -> list[RawRow]:
+    """Returns the first `count` rows of a file's slice, up to NUM_CHECKED_ROWS, or fewer if they're very long.
 
     Checks share this cached result, since opening a `.json` file or a workbook means reading all of it.
 
@@ -303,14 +330,14 @@ def read_first_raw_rows(file: SourceFile) -> list[RawRow]:
     version = fingerprint_file(file.path)
     read = _read_start if version else _read_start.__wrapped__
     rows = read(file.path, replace(options, stop=None), version)
-    return rows[: None if options.stop is None else options.stop - options.start]
+    return rows[: None if options.stop is None else options.stop - options.start][:count]
 
 
 @lru_cache(maxsize=2 * _NUM_FIRST_FILES)
 def _read_start(path: str, options: ReadOptions, version: str) -> list[RawRow]:
     sample = []
     num_chars = 0
-    for raw in islice(read_rows(path, options), NUM_FIRST_ROWS):
+    for raw in islice(read_rows(path, options), NUM_CHECKED_ROWS):
         if raw.unread:
             raise DataError(format_path(path), raw.problem)
         sample.append(raw)
@@ -400,8 +427,7 @@ def _check_listed_columns(source: SourceConfig, files: Sequence[SourceFile]) -> 
     ]
     if not listed:
         return
-    first_rows = (parse_if_json(raw.text) for raw in read_first_raw_rows(files[0]))
-    present = {name for row in first_rows if isinstance(row, dict) for name in row}
+    present = set(list_columns(load_objects(read_first_raw_rows(files[0]))))
     if present.issuperset(listed):
         return
     raw_rows = (raw for file in files for raw in read_rows(file.path, file.options))

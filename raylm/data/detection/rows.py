@@ -7,16 +7,17 @@ from typing import Any
 from raylm.config.objective import SUPERVISED, ObjectiveConfig
 from raylm.data.detection.advice import Parse, check_content, check_layout
 from raylm.data.detection.resolve import (
+    NUM_CHECKED_ROWS,
     SourceFile,
     read_first_raw_rows,
     select_first_local_files,
     select_sampled_files,
 )
-from raylm.data.files.readers import RawRow, format_position, read_rows
+from raylm.data.files.readers import RawRow, format_position, name_row, read_rows
 from raylm.data.formats.parse import ParsedRow, choose_format, parse_row
 from raylm.data.formats.preference_pairs import classify_row
 from raylm.data.formats.reasoning import split_reasoning
-from raylm.data.problems import DropReason, RowProblem, UnusedRow, as_row_problem
+from raylm.data.problems import DropReason, RowProblem, UnusedRow, as_row_problem, list_bad_rows
 from raylm.data.schema import load_json
 from raylm.errors import DataError
 
@@ -52,11 +53,6 @@ class FileRow:
 def check_columns(files: Sequence[SourceFile], role_map: Mapping[str, str], kind: str = SUPERVISED) -> None:
     """Raises DataError if a dataset's columns match no format or leave content unused. The advice suits `kind`."""
     check_layout(files, make_row_parser(role_map), kind)
-    check_unused_content(files, role_map, kind)
-
-
-def check_unused_content(files: Sequence[SourceFile], role_map: Mapping[str, str], kind: str = SUPERVISED) -> None:
-    """Raises DataError if a file's detected format leaves content in its first rows unused."""
     for file in select_sampled_files(files):
         check_content(file, make_row_parser(role_map), kind)
 
@@ -67,8 +63,7 @@ def make_row_parser(role_map: Mapping[str, str]) -> Parse:
 
 
 def read_first_rows(file: SourceFile, role_map: Mapping[str, str]) -> list[FileRow]:
-    """Returns the first rows of a file. Raises DataError if their detected format leaves content unused."""
-    check_content(file, make_row_parser(role_map), SUPERVISED)
+    """Returns the first rows of a file."""
     return [parse_raw_row(raw, file, role_map) for raw in read_first_raw_rows(file)]
 
 
@@ -114,7 +109,7 @@ def check_first_rows(
     """
     check_columns(files, role_map, objective.spec.row_kind)
     for file in select_first_local_files(files):
-        raw_rows = read_first_raw_rows(file)
+        raw_rows = read_first_raw_rows(file, NUM_CHECKED_ROWS)
         if not raw_rows:
             continue
         first = parse_raw_row(raw_rows[0], file, role_map)
@@ -124,7 +119,10 @@ def check_first_rows(
                 raise DataError(first.where, *problem)
         if first.reason == DropReason.MALFORMED and on_bad_row != "quarantine":
             remedy = "" if first.index < 0 else "Fix the row, or set on_bad_row=quarantine."
-            raise DataError(first.where, first.problem, remedy)
+            rows = (parse_raw_row(raw, file, role_map) for raw in raw_rows)
+            bad = [name_row(file.path, row.index, row.line) for row in rows if row.reason == DropReason.MALFORMED]
+            listed = list_bad_rows(bad, f"of the first {len(raw_rows):,} rows")
+            raise DataError(first.where, first.problem + listed, remedy)
 
 
 def parse_text(text: str, declared_format: str, file: SourceFile, role_map: Mapping[str, str]) -> ParsedRow:
@@ -137,7 +135,9 @@ def parse_text(text: str, declared_format: str, file: SourceFile, role_map: Mapp
     instance = load_json(text)
     if format_name == "auto" and not file.columns and isinstance(instance, dict):
         instance = _convert_generated_row(instance)
-    return file.resolve_images(parse_row(instance, format_name, role_map, file.columns, file.aliases))
+    row = parse_row(instance, format_name, role_map, file.columns, file.aliases)
+    file.check_late_content(row, instance)
+    return file.resolve_images(row)
 
 
 def _convert_generated_row(row: dict[str, Any]) -> dict[str, Any]:

@@ -262,6 +262,8 @@ def _needs_template(instance: Mapping[str, Any], prompt: str) -> bool:
 def find_content(row: ParsedRow, instance: Mapping[str, Any], may_omit: MayOmit | None = None) -> list[str]:
     """Returns the unused columns that have content which the parsed row lacks. It's slow, so use it on samples only."""
     unused = {as_utf8(name): value for name, value in instance.items() if as_utf8(name) in row.ignored_columns}
+    if "error_kind" in instance:  # `error` says why raylm generate or score failed
+        unused.pop("error", None)
     if not unused or row.kind == "tokens":  # the other columns are the texts that were tokenized
         return []
     names = [name for name, value in unused.items() if is_content(name, value)]

@@ -35,7 +35,8 @@ def compute_cache_keys(dataset: FileDataset) -> tuple[str, ...]:
         include={"max_seq_len", "chunk_len", "loss_on", "truncation", "allow_special_tokens", "role_map", "system"}
     )
     shared = (TOKENS_VERSION, vocabulary, text, date, options)
-    return tuple(compute_key(*shared, file.format, file.columns, file.aliases) for file in dataset.files)
+    layouts = ((file.format, file.columns, file.aliases, sorted(file.checked_columns or ())) for file in dataset.files)
+    return tuple(compute_key(*shared, *layout) for layout in layouts)
 
 
 @dataclass(frozen=True, slots=True)

@@ -21,7 +21,7 @@ from raylm.config.data import OnBadRow, SourceConfig
 from raylm.config.objective import ObjectiveConfig
 from raylm.data.detection.resolve import SourceFile
 from raylm.data.files.readers import format_position, name_row
-from raylm.data.problems import ERROR_REASONS, DropReason
+from raylm.data.problems import ERROR_REASONS, DropReason, list_bad_rows
 from raylm.data.tokenization.row_tokenizer import METADATA_SCHEMA, TOKENS_SCHEMA
 from raylm.data.tokenization.table import SourceWeights, TokenTable
 from raylm.errors import DataError, join_names
@@ -244,10 +244,14 @@ class DataReport:
             logger.warning("%s: not used for training: %s", where, join_names(parts))
 
     def check_malformed(self, on_bad_row: OnBadRow, remedy: str = FIX_ROW) -> None:
-        """Raises DataError for the first malformed row or internal error, unless such rows are quarantined."""
-        for row in self.rejected:
-            if row.reason in ERROR_REASONS and on_bad_row != "quarantine":
-                raise DataError(row.where, row.problem, remedy if row.reason == DropReason.MALFORMED else _SKIP_BUG)
+        """Raises DataError that lists the malformed rows and internal errors, unless such rows are quarantined."""
+        rows = [row for row in self.rejected if row.reason in ERROR_REASONS]
+        if rows and on_bad_row != "quarantine":
+            first = rows[0]
+            problem = first.problem + list_bad_rows(
+                [row.position if row.file == first.file else row.where for row in rows]
+            )
+            raise DataError(first.where, problem, remedy if first.reason == DropReason.MALFORMED else _SKIP_BUG)
 
     def warn_about_internal_error(self) -> None:
         """Logs the first internal error, with its traceback."""

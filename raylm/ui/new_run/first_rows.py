@@ -50,14 +50,12 @@ def read_upload_start(path: Path) -> FirstRows:
     """Returns the columns of a file. It has none if no row can be read; the check of the job reports why.
 
     Raises:
-        DataError: The file has too many columns.
+        DataError: The file has too many columns, or one message per row.
     """
-    from raylm.data.detection.layouts import ColumnSurvey
-    from raylm.data.detection.resolve import SourceFile, read_first_raw_rows
-    from raylm.data.schema import parse_if_json
+    from raylm.data.detection.resolve import NUM_CHECKED_ROWS, SourceFile, load_objects, read_first_raw_rows
+    from raylm.ui.new_run.column_survey import ColumnSurvey
 
-    values = (parse_if_json(raw.text) for raw in read_first_raw_rows(SourceFile(str(path))))
-    rows = [value for value in values if isinstance(value, dict)]
+    rows = load_objects(read_first_raw_rows(SourceFile(str(path)), NUM_CHECKED_ROWS))
     survey = ColumnSurvey(path, rows)
     if len(survey.names) > _MAX_COLUMNS:
         problem = f"has {len(survey.names):,} columns, but the web UI can only show {_MAX_COLUMNS}."

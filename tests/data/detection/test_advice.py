@@ -8,9 +8,11 @@ from typing import Any
 import pytest
 
 from raylm.config.data import SourceConfig
+from raylm.config.objective import SUPERVISED
 from raylm.config.rollout import RolloutConfig
+from raylm.data.detection.advice import check_content
 from raylm.data.detection.resolve import SourceFile, list_files
-from raylm.data.detection.rows import check_unused_content, parse_text
+from raylm.data.detection.rows import make_row_parser, parse_text
 from raylm.data.formats.parse import parse_row
 from raylm.data.formats.renaming import Columns
 from raylm.data.problems import LayoutProblem, RowProblem
@@ -371,4 +373,5 @@ def test_examples_and_real_datasets_have_no_unused_content() -> None:
     examples = Path(__file__).parents[3] / "examples" / "data"
     patterns = ("llamafactory-demo/*.*", "gsm8k*.json", "eval/gsm8k/*.jsonl")
     paths = [*examples.iterdir(), *(path for pattern in patterns for path in shared.glob(pattern))]
-    check_unused_content(list_files([SourceConfig(path=str(path)) for path in paths], for_training=False), {})
+    for file in list_files([SourceConfig(path=str(path)) for path in paths], for_training=False):
+        check_content(file, make_row_parser({}), SUPERVISED)

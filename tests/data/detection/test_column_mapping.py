@@ -175,14 +175,13 @@ def test_files_objects_and_rows_can_mix_layouts(tokenizer: Tokenizer, tmp_path: 
     [({"source": QUESTION, "target": ANSWER}, {}), ({"text": ANSWER}, {"text": ""})],
     ids=name_of,
 )
-def test_content_after_the_sample_gets_a_warning(
-    row: Row, late: Row, tokenizer: Tokenizer, tmp_path: Path, caplog: pytest.LogCaptureFixture
+def test_content_after_the_sample_is_refused_until_it_is_ignored(
+    row: Row, late: Row, tokenizer: Tokenizer, tmp_path: Path
 ) -> None:
-    rows = [*[row] * NUM_FIRST_ROWS, {**row, **late, "passage": CONTEXT}]
-    train_on(write(tmp_path / "a.jsonl", rows), tokenizer)
-    assert "the column passage" in caplog.text
-    with pytest.raises(DataError):
-        train_on(write(tmp_path / "b.jsonl", rows[1:]), tokenizer)
+    path = write(tmp_path / "a.jsonl", [*[row] * NUM_FIRST_ROWS, {**row, **late, "passage": CONTEXT}])
+    with pytest.raises(DataError, match="the column passage") as caught:
+        train_on(path, tokenizer)
+    assert train_on(f"{{path: {path}, {caught.value.remedy.split('`')[-2]}}}", tokenizer)
 
 
 @pytest.mark.parametrize("header", ["prompt,solution", "Prompt,Answer"])

@@ -58,6 +58,12 @@ def tickets(tmp_path: Path) -> Path:
         ({"x": "T-1", "y": "Hello", "z": "Hi"}, "sft", "prompt=y response=z"),
         ({"ticket": 17, "agent": ANSWER, "customer": QUESTION}, "sft", "prompt=customer response=agent"),
         ({"text": QUESTION, "slots": {"time": "high tide"}}, "sft", "prompt=text response=slots"),
+        (
+            {"sentence": QUESTION, "entities": [{"name": "tide", "pos": [13, 17]}]},
+            "sft",
+            "prompt=sentence response=entities",
+        ),
+        ({"terms": ["tide"], "sentence": QUESTION}, "sft", "prompt=sentence response=terms"),
         ({"sys": SYSTEM, "x": CONTEXT, "y": QUESTION, "z": ANSWER}, "sft", "prompt=x,y response=z system=sys"),
         ({"x": 17, "dialog": chat(QUESTION, ANSWER)["messages"]}, "sft", "messages=dialog"),
         ({"x": 17, "url": "a.org", "body": CONTEXT}, "sft", "text=body"),

@@ -172,24 +172,19 @@ def test_the_prompt_of_a_pair_can_be_its_first_user_turn(has_system: str) -> Non
 
 
 @pytest.mark.parametrize("command", ["generate", "evaluate"])
-def test_commands_that_generate_warn_about_unused_content(
-    command: str, tiny_model_dir: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
-    """The warning precedes the check of a wrong setting, which ends each command here."""
+def test_commands_that_generate_refuse_unused_content(command: str, tiny_model_dir: Path, tmp_path: Path) -> None:
+    """Usable rows get as far as the check of a wrong setting."""
     (tmp_path / "content_rewards.py").write_text(CODE)
-    caplog.set_level("WARNING", "raylm")
 
-    def warnings_for(row: Row) -> str:
-        caplog.clear()
+    def run(row: Row) -> None:
         settings = {"model": str(tiny_model_dir), "data": str(write(tmp_path / "a.jsonl", [row])), "max_tokens": 999}
         if command == "generate":
-            with pytest.raises(ConfigError, match="leaves no room"):
-                run_generation(GenerateConfig.model_validate({**settings, "output": str(tmp_path / "b.jsonl")}))
+            run_generation(GenerateConfig.model_validate({**settings, "output": str(tmp_path / "b.jsonl")}))
         else:
             settings |= {"rewards": f"{tmp_path}/content_rewards.py:every", "concurrency": 1}
-            with pytest.raises(ConfigError, match="concurrency"):
-                run_evaluation(EvaluateConfig.model_validate(settings))
-        return caplog.text
+            run_evaluation(EvaluateConfig.model_validate(settings))
 
-    assert "does not use the column context" in warnings_for({**PAIR, "context": CONTEXT})
-    assert warnings_for({**PAIR, "id": 1, "solution": THOUGHT, "reference": [ANSWER]}) == ""
+    with pytest.raises(DataError, match="does not use the column context"):
+        run({**PAIR, "context": CONTEXT})
+    with pytest.raises(ConfigError, match=r"leaves no room|concurrency"):
+        run({**PAIR, "id": 1, "solution": THOUGHT, "reference": [ANSWER]})

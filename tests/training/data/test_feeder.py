@@ -100,15 +100,16 @@ def test_a_bug_in_later_windows_logs_one_traceback(
     assert collect_reports(RunDir(tmp_path), data.report).rejected_by_reason == {"internal_error": 3}
 
 
-def test_unused_content_of_a_later_window_is_reported_once(
+def test_unused_content_of_a_later_window_is_a_bad_row(
     start: Start, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Other `columns` could not continue the run."""
     row = {"prompt": "q", "completion": "a", "context": "This is a text that the model should see first."}
-    monkeypatch.setattr("raylm.data.detection.resolve.NUM_FIRST_ROWS", 40)
-    _, checker = start(dict.fromkeys(range(121, 201), row), "data.piece_bytes=4800")
-    assert [len(checker.prepare(number).lengths) > 0 for number in range(1, 5)] == [True] * 4
-    assert caplog.text.count("not used for training: the column context") == 1
+    monkeypatch.setattr("raylm.data.detection.resolve.NUM_CHECKED_ROWS", 20)
+    with pytest.raises(DataError, match=r"line 30: .*column context.* 2 rows can't be used: line 30, line 35\."):
+        start({30: row, 35: row})
+    _, checker = start({50: row, 60: row})
+    assert len(checker.prepare(1).lengths) == 38
+    assert "line 50: the detected format does not use the column context" in caplog.text
 
 
 @pytest.mark.integration
