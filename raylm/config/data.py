@@ -225,6 +225,9 @@ class DataConfig(BaseConfig):
     """Read only the first N rows of each dataset, in file order."""
     sample: float = Field(default=1.0, gt=0, le=1)
     """Fraction of the rows to use, selected with `data.split_seed`."""
+    check_columns: bool = True
+    """Refuse a file whose detected format leaves content unused, whose header looks like data, or that has one message
+    per row. To exempt just one dataset, set its `columns` or `format` instead."""
     on_bad_row: OnBadRow = "auto"
     """How to handle a malformed row. `error`: stop the run, with a checkpoint if it has trained. `quarantine`: count it
     and write it to rejected.jsonl in the run directory. `auto`: `error` until training begins, then `quarantine`."""

@@ -47,7 +47,6 @@ class _Rules(NamedTuple):
     finds_images: bool = False
     skips_links: bool = False
     column_syntax: str = ""
-    checks_content: bool = True
 
 
 class Use(Enum):
@@ -62,9 +61,7 @@ class Use(Enum):
     """An evaluation task's rows, whose columns the task names itself."""
     GENERATION = _Rules(by_line=True, finds_images=True)
     SCORING = _Rules(by_line=True)
-    CORPUS = _Rules(column_syntax=_OWN_COLUMNS, checks_content=False)
-    REVIEW = _Rules(for_training=True, finds_images=True, checks_content=False)
-    """The rows that a run has already trained on."""
+    CORPUS = _Rules(column_syntax=_OWN_COLUMNS)
     CONVERSION = _Rules(finds_images=True, skips_links=True, column_syntax="`--columns {pairs}`")
 
 
@@ -227,6 +224,7 @@ def open_dataset(
     for source in sources:
         reject_incomplete_snapshot(source.path)
     rules = use.value
+    config = config or DataConfig.model_construct(train=tuple(sources))
     files = list_files(
         sources,
         setting,
@@ -235,10 +233,8 @@ def open_dataset(
         accepts_images=accepts_images if rules.finds_images else None,
         expects_images=model is not None and use is not Use.PROMPTS,  # rewards may use any column
         skips_links=rules.skips_links,
+        checks_columns=config.check_columns and use is not Use.CORPUS,
     )
-    if not rules.checks_content:
-        files = [replace(file, checked_columns=None) for file in files]
-    config = config or DataConfig.model_construct(train=tuple(sources))
     if rules.column_syntax or len(config.train) + len(config.eval) > 1:
         syntax = rules.column_syntax or f"`{{overrides}}` if all datasets have these columns, or else {_OWN_COLUMNS}"
         files = [replace(file, column_syntax=syntax) for file in files]

@@ -150,7 +150,7 @@ def _read_spans(
     source = TokenizerSource(
         resolve_model_folder(model.path), model.path, model.revision, model.trust_remote_code, model.image_processor
     )
-    dataset = open_dataset(config.data.train, Use.REVIEW, "data.train", config=config.data, model=source)
+    dataset = open_dataset(config.data.train, Use.EXAMPLES, "data.train", config=config.data, model=source)
     texts = dict[bytes, list[Span]]()
     has_same_text = cache(partial(_has_same_text, dataset, trained))
     names = list(name_files(dataset.files))

@@ -151,6 +151,7 @@ def list_files(
     accepts_images: Callable[[], bool] | None = None,
     expects_images: bool = True,
     skips_links: bool = False,
+    checks_columns: bool = True,
 ) -> list[SourceFile]:
     """Returns the files of all datasets, in order, with their columns decided.
 
@@ -162,6 +163,7 @@ def list_files(
             Without it, nothing looks for images.
         expects_images: Whether an unused column that's merely named like images is an error for a vision model.
         skips_links: Whether to leave out linked images that the rows may not need, instead of asking the user.
+        checks_columns: As `data.check_columns`.
 
     Raises:
         DataError: For files that are missing, unreadable or listed twice, for a setting that would have no effect, and
@@ -188,7 +190,13 @@ def list_files(
                 file = replace(sampled[group], path=path, options=file.options, is_sampled=False)
             else:
                 check_readable(path)
-                file = decide_columns(file, accepts_images, expects_images=expects_images, skips_links=skips_links)
+                file = decide_columns(
+                    file,
+                    accepts_images,
+                    expects_images=expects_images,
+                    skips_links=skips_links,
+                    checks_columns=checks_columns,
+                )
                 sampled[group] = file
             files.append(file)
         if accepts_images and selection.images and template.may_find_images and not has_captions:
@@ -211,6 +219,7 @@ def decide_columns(
     *,
     expects_images: bool = True,
     skips_links: bool = False,
+    checks_columns: bool = True,
 ) -> SourceFile:
     """Returns a file with its column mapping, which depends only on its settings, its first rows and the kind of model.
 
@@ -244,9 +253,12 @@ def decide_columns(
     spelling = match_spelling(texts if chosen else rows, columns)
     roles: Aliases = {}
     if rows and file.is_guessed(sample[0].format):
-        checked = load_objects(read_sample(file, NUM_CHECKED_ROWS))
-        file = replace(file, checked_columns=frozenset(key for row in checked for key in row if has_value(row[key])))
-        roles = {} if is_headerless(file, texts) else guess_roles(texts)
+        if checks_columns:
+            checked = load_objects(read_sample(file, NUM_CHECKED_ROWS))
+            file = replace(
+                file, checked_columns=frozenset(key for row in checked for key in row if has_value(row[key]))
+            )
+        roles = {} if checks_columns and is_headerless(file, texts) else guess_roles(texts)
         if has_images and not roles:
             roles = guess_caption(texts)
     if file.format == "auto" and columns.keys() - NEUTRAL_KEYS == {"prompt"}:

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from raylm.config.data import SourceConfig
+from raylm.config.data import DataConfig, SourceConfig
 from raylm.config.evaluation import EvaluateConfig
 from raylm.config.generate import GenerateConfig
 from raylm.config.load import load_config
@@ -107,7 +107,8 @@ def test_content_after_the_checked_rows_is_a_bad_row(tiny_model_dir: Path, tmp_p
     assert parser.build_prompt(parser.load(with_id)).id == 7
     with pytest.raises(UnusedContent, match="column context"):
         parser.build_prompt(parser.load(with_context))
-    assert all(read.row for read in open_dataset(dataset.sources, Use.REVIEW, "data").read_rows())
+    unchecked = DataConfig(train=dataset.sources, check_columns=False)
+    assert all(read.row for read in open_dataset(dataset.sources, Use.EXAMPLES, "data", config=unchecked).read_rows())
 
 
 @pytest.mark.parametrize(("last", "keys"), [("", ["prompt", "response", ""]), (CONTEXT, ["", "", ""])])
