@@ -54,12 +54,12 @@ def check_layout(files: Sequence[SourceFile], parse: Parse, kind: str) -> None:
             where = format_position(file.path, raw.index, raw.line)
             if get_suffix(file.path) in TEXT_SUFFIXES:
                 raise DataError(where, problem, f"This file is read as plain text. {RENAME_FILE}")
-            error = _advise(where, problem, file, parse, kind)
             if file.is_guessed(raw.format) and is_headerless(file, load_objects(read_sample(file))):
                 problem = f"the first row looks like data, not column names. Add a header: {','.join(_KEYS[kind])}."
-                remedy = f"If it already is the header: {error.remedy}"
+                mapping = _format_mapping(dict.fromkeys(_KEYS[kind], "NAME"), file.column_syntax)
+                remedy = f"If it already is the header, set {mapping}."
                 raise ColumnsError(format_path(file.path), problem, remedy)
-            raise error
+            raise _advise(where, problem, file, parse, kind)
 
 
 def check_whole_examples(file: SourceFile) -> None:
