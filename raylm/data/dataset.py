@@ -126,7 +126,7 @@ class FileDataset:
         _ = self.row_tokenizer
 
     def read_first_rows(self, file: int = 0) -> list[FileRow]:
-        """Returns a file's first rows, parsed. Raises DataError if their detected format leaves content unused."""
+        """Returns a file's first rows, parsed."""
         return read_first_rows(self.files[file], self.config.role_map)
 
     def read_rows(self) -> Iterator[FileRow]:
@@ -224,6 +224,7 @@ def open_dataset(
     for source in sources:
         reject_incomplete_snapshot(source.path)
     rules = use.value
+    config = config or DataConfig.model_construct(train=tuple(sources))
     files = list_files(
         sources,
         setting,
@@ -232,8 +233,8 @@ def open_dataset(
         accepts_images=accepts_images if rules.finds_images else None,
         expects_images=model is not None and use is not Use.PROMPTS,  # rewards may use any column
         skips_links=rules.skips_links,
+        checks_columns=config.check_columns and use is not Use.CORPUS,
     )
-    config = config or DataConfig.model_construct(train=tuple(sources))
     if rules.column_syntax or len(config.train) + len(config.eval) > 1:
         syntax = rules.column_syntax or f"`{{overrides}}` if all datasets have these columns, or else {_OWN_COLUMNS}"
         files = [replace(file, column_syntax=syntax) for file in files]

@@ -38,5 +38,6 @@ CHANGES: list[Change] = [
     Added("settings", "data.eval.*.encoding", was=None),
     Added("inference settings", "encoding", was=None),
     Added("inference settings", "data.*.encoding", was=None),
+    Added("settings", "data.check_columns", was=False),
 ]
 """An entry's `kind` is the name of a `Stored` type, or `settings` for training settings wherever they're stored."""

@@ -5,6 +5,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from raylm.data.tokenization.lengths import fit_length
 from tokenizers import Tokenizer, normalizers, trainers
 from tokenizers.models import BPE
 from transformers import PreTrainedTokenizerFast
@@ -13,7 +14,6 @@ from raylm.data.formats.segments import Segment, count_chars
 from raylm.data.templates.jinja import JinjaRenderer
 from raylm.data.tokenization import encoder, long_rows
 from raylm.data.tokenization.encoder import Encoder
-from raylm.data.tokenization.lengths import fit_length
 from raylm.data.tokenization.row_tokenizer import RowTokenizer
 from tests.data.support import bot, chat, make_data_config, open_train, rows_of, table_of, user, write_rows
 
