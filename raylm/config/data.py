@@ -216,6 +216,10 @@ class DataConfig(BaseConfig):
     """Shuffle the rows each epoch, using `run.seed`. If false, rows stay in file order."""
     role_map: dict[str, str] = {}
     """Maps role names in the data to system, user, assistant, tool, or tool_call (a turn that calls tools, as JSON)."""
+    plain_values: bool = False
+    """Read values without their presentation: ignore Excel's number formats and errors, write `24.50` as `24.5` and
+    midnight as a date, drop nulls from Parquet structs, and let a repeated JSON key's last value win. Runs that began
+    in raylm 0.9 resume with this on."""
     allow_special_tokens: bool = False
     """Tokenize special tokens written in messages as control tokens. If false, they're treated as plain text."""
     allow_image_paths: bool = True

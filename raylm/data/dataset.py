@@ -232,6 +232,7 @@ def open_dataset(
         accepts_images=accepts_images if rules.finds_images else None,
         expects_images=model is not None and use is not Use.PROMPTS,  # rewards may use any column
         skips_links=rules.skips_links,
+        plain=bool(config and config.plain_values),
     )
     config = config or DataConfig.model_construct(train=tuple(sources))
     if rules.column_syntax or len(config.train) + len(config.eval) > 1:

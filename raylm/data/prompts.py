@@ -18,7 +18,7 @@ from raylm.data.detection.advice import check_content, check_layout
 from raylm.data.detection.resolve import SourceFile, select_sampled_files
 from raylm.data.detection.rows import parse_text
 from raylm.data.files.readers import LINES, RawRow
-from raylm.data.formats.content import MEDIA_WORDS, format_completion, is_messages, parse_container
+from raylm.data.formats.content import MEDIA_WORDS, format_completion, is_messages, load_row, parse_container
 from raylm.data.formats.images import IGNORE_IMAGES
 from raylm.data.formats.parse import ParsedRow
 from raylm.data.formats.parse_prompts import (
@@ -146,7 +146,7 @@ class PromptParser:
 
     def load(self, text: str) -> dict[str, Any]:
         """Loads a row from JSON and applies `columns`, but no aliases. See `as_row_problem` for errors."""
-        return rename_columns(load_json(text), self.columns)
+        return rename_columns(load_row(text, plain=bool(self.file and self.file.options.plain)), self.columns)
 
     def load_mapped(self, text: str) -> dict[str, Any]:
         """Returns the columns that `load` renames, under their own names."""

@@ -6,7 +6,9 @@ content parts) the same keys in all rows, which changes the output of a template
 
 import json
 import re
-from collections.abc import Mapping
+import uuid
+from collections import Counter
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, NoReturn, TypedDict
 
@@ -32,6 +34,10 @@ ROLE_ALIASES = {
 _TEXT_KEYS = ("role", "content", "from", "value", "name", "reasoning", "reasoning_content", "thinking")
 IMAGE_MARK = "\ufdd0"
 """Marks an image's position in a message. Unicode reserves this character for internal use."""
+PROBLEM_MARK = "\ufdd1"
+"""In a row's JSON, separates a cell's text from the reason it can't be used (`UnusableText`)."""
+_NUMBER_MARK = uuid.uuid4().hex
+_MARKED_NUMBER = re.compile(f'"{_NUMBER_MARK}([^"]*)"')
 _LOSS_KEYS = ("train", "loss", "weight", "loss_weight")
 """Keys that remove the loss of a message: in raylm, AgentInstruct, OpenAI's format and LLaMA-Factory."""
 MESSAGE_KEYS = frozenset((*_TEXT_KEYS, *_LOSS_KEYS, "tool_calls", "function_call", "tool_call_id"))
@@ -102,6 +108,29 @@ class WrongType(RowProblem):
         self.expected = expected
 
 
+class SpelledFloat(float):
+    """A number that keeps its spelling, such as `24.50`, in `str` and `dump_json`."""
+
+    def __init__(self, text: str) -> None:
+        self._text = text
+
+    def __repr__(self) -> str:
+        return self._text
+
+
+class UnusableText(str):
+    """A cell that isn't what its author saw. It rejects its row only if its column is used."""
+
+    problem: str
+
+    @classmethod
+    def of(cls, text: str, problem: str) -> "UnusableText":
+        """Returns the text with its problem."""
+        marked = cls(text)
+        marked.problem = problem
+        return marked
+
+
 def strip_markup_ends(text: str) -> str:
     """Strips common models' control tokens from the end of a text, for when there's no tokenizer to ask."""
     return re.sub(rf"(\s*({MARKUP.pattern}))+\s*\Z", "", text)
@@ -116,9 +145,44 @@ def _refuse_constant(name: str) -> NoReturn:
     raise RowProblem(f"{name} is not JSON.", "Replace it with a number or null.")
 
 
+def _build_object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    built = dict(pairs)
+    if len(built) < len(pairs):
+        ((key, _),) = Counter(key for key, _ in pairs).most_common(1)
+        raise RowProblem(f"repeats the key {key!r} in one object, so a value would be lost.", "Rename or remove one.")
+    return built
+
+
 DECODER = json.JSONDecoder(parse_constant=_refuse_constant)
-load_json = DECODER.decode
-"""Parses a JSON text. Raises RowProblem for NaN and Infinity, and json.JSONDecodeError."""
+"""Reads JSON as servers do: numbers lose their spelling, and the last value of a repeated key wins."""
+_EXACT = json.JSONDecoder(parse_constant=_refuse_constant, parse_float=SpelledFloat, object_pairs_hook=_build_object)
+
+
+def load_json(text: str) -> Any:
+    """Parses a JSON text. Raises RowProblem for NaN, Infinity and repeated keys, and json.JSONDecodeError."""
+    value = _EXACT.decode(text)
+    if PROBLEM_MARK in text and isinstance(value, dict):
+        return {name.partition(PROBLEM_MARK)[0]: _split_problem(cell) for name, cell in value.items()}
+    return value
+
+
+def _split_problem(cell: JsonValue) -> JsonValue:
+    return UnusableText.of(*cell.split(PROBLEM_MARK, 1)) if isinstance(cell, str) and PROBLEM_MARK in cell else cell
+
+
+def dump_json(value: object, *args: Any, dumps: Callable[..., str] = json.dumps, **options: Any) -> str:
+    """Like `dumps`, but numbers keep their spelling, and text isn't escaped to ASCII by default."""
+    options = options if args else {"ensure_ascii": False, **options}
+    return _MARKED_NUMBER.sub(r"\1", dumps(_mark_numbers(value), *args, **options))
+
+
+def _mark_numbers(value: object) -> object:
+    """Turns spelled numbers into marked strings, since `json` has no hook for writing a float."""
+    if isinstance(value, dict):
+        return {key: _mark_numbers(inner) for key, inner in value.items()}
+    if isinstance(value, list):
+        return [_mark_numbers(inner) for inner in value]
+    return f"{_NUMBER_MARK}{value!r}" if isinstance(value, SpelledFloat) else value
 
 
 def parse_conversation(instance: Mapping[str, Any], role_map: Mapping[str, str]) -> Conversation:
@@ -149,7 +213,7 @@ def build_conversation(messages: list[Message], instance: Mapping[str, Any]) -> 
     if options := parse_if_json(instance.get("chat_template_kwargs")):
         if not isinstance(options, dict):
             raise WrongType("chat_template_kwargs", options, "an object")
-        conversation["chat_template_kwargs"] = options
+        conversation["chat_template_kwargs"] = {name: value for name, value in options.items() if value is not None}
     for message in conversation["messages"][1:]:
         if message["role"] == "system":
             raise RowProblem("has a system message after the first message.")
@@ -203,13 +267,13 @@ def parse_tools(raw: JsonValue, key: str = "tools") -> list[Tool]:
         return []
     if isinstance(raw, str):  # ShareGPT stores the list as JSON text
         try:
-            raw = load_json(raw)
+            raw = DECODER.decode(raw)
         except ValueError:
             raise RowProblem(f"{key} is text, but not valid JSON.") from None
     if not isinstance(raw, list):
         raise WrongType(key, raw, "a list")
     tools: list[Tool] = []
-    for position, tool in enumerate(raw):
+    for position, tool in enumerate(json.loads(json.dumps(raw))):  # servers respell their numbers
         if not isinstance(tool, dict | str):
             raise RowProblem(f"tool {position} is {describe_type(tool)}, not an object.")
         _check_texts(tool, f"tool {position}")
@@ -239,8 +303,10 @@ def get_optional_text(instance: Mapping[str, Any], key: str) -> str:
 
 
 def format_as_text(value: JsonValue) -> str:
-    """Returns text unchanged, and any other value as JSON."""
-    return value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)
+    """Returns text unchanged, and any other value as JSON. Raises RowProblem for an UnusableText."""
+    if isinstance(value, UnusableText):
+        raise RowProblem(value.problem)
+    return value if isinstance(value, str) else dump_json(value)
 
 
 def check_text(value: JsonValue, where: str) -> str:
@@ -248,7 +314,7 @@ def check_text(value: JsonValue, where: str) -> str:
     if not isinstance(value, str):
         raise WrongType(where, value, "text")
     try:
-        value.encode()
+        format_as_text(value).encode()
     except UnicodeEncodeError:  # JSON can contain half of a surrogate pair
         raise RowProblem(f"{where} contains half of a surrogate pair, which is not valid text.") from None
     return value
@@ -264,7 +330,7 @@ def describe_type(value: object) -> str:
     names = {dict: "an object", list: "a list", str: "text", bool: "a boolean", int: "a number", float: "a number"}
     if value is None:
         return "null"
-    return names.get(type(value), type(value).__name__)
+    return next((name for kind, name in names.items() if isinstance(value, kind)), type(value).__name__)
 
 
 def _parse_message(where: str, message: JsonValue, role_map: Mapping[str, str]) -> Message:

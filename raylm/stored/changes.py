@@ -25,5 +25,6 @@ CHANGES: list[Change] = [
     Converted("attempt", "settings", conversions.complete_settings),
     Added("checkpoint", "new_names", was={}),
     Added("trial", "version", was="0.9.0"),
+    Added("settings", "data.plain_values", was=True),
 ]
 """An entry's `kind` is the name of a `Stored` type, or `settings` for training settings wherever they're stored."""

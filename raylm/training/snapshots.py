@@ -8,6 +8,7 @@ The snapshots survive a failed check, because the error may name their rows. `be
 
 import logging
 from collections.abc import Sequence
+from dataclasses import replace
 
 from raylm.config.data import DataConfig
 from raylm.config.train import TrainConfig
@@ -46,7 +47,8 @@ def snapshot_into_run(loaded: LoadedConfig[TrainConfig]) -> TrainConfig:
         attempt = find_resumed_attempt(config, run)
         earlier = attempt.load_config().data if attempt else None
         is_new_run = starts_from_other_run(config, run)
-        for data_object in loaded.objects:
+        for given in loaded.objects:
+            data_object = replace(given, plain=earlier.plain_values) if earlier else given
             earlier_path = None
             if earlier and not (is_new_run and data_object.setting == "data.eval"):
                 earlier_path = _find_earlier_snapshot(data_object, earlier, config.data)
@@ -73,7 +75,7 @@ def check_lazy_objects(objects: Sequence[DataObject], config: TrainConfig, run: 
     for data_object in lazy_objects:
         earlier_path = _find_earlier_snapshot(data_object, attempt.load_config().data, config.data)
         if earlier_path and (saved := _find_complete_snapshot(earlier_path, run)):
-            _check_same_rows(data_object, saved, run, max_rows)
+            _check_same_rows(replace(data_object, plain=config.data.plain_values), saved, run, max_rows)
 
 
 def _find_earlier_snapshot(data_object: DataObject, earlier: DataConfig, current: DataConfig) -> str | None:

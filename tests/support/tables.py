@@ -49,7 +49,7 @@ COLUMNS: dict[str, tuple[pa.Array, list[Any]]] = {
     "floats": (pa.array([[0.5, math.nan], None]), [[0.5, None], None]),
     "embedding": (pa.array([[1, 2], [3, 4]], pa.list_(pa.int8(), 2)), [[1, 2], [3, 4]]),
     "messages": (pa.array(_MESSAGES), _MESSAGES),
-    "struct": (pa.array([{"a": 1}, {"b": _EVENING.date()}]), [{"a": 1}, {"b": "2026-12-24"}]),
+    "struct": (pa.array([{"a": 1}, {"b": _EVENING.date()}]), [{"a": 1, "b": None}, {"a": None, "b": "2026-12-24"}]),
     "json": (pa.array(['{"owner": null}', None], pa.json_()), [{"owner": None}, None]),
     "map": (pa.array([[("owner", None)], []], pa.map_(pa.string(), pa.string())), [{"owner": None}, {}]),
     "uuid": (pa.array([uuid.UUID(_UUID).bytes, None], pa.uuid()), [_UUID, None]),

@@ -20,12 +20,12 @@ from raylm.data.detection.resolve import (
     select_sampled_files,
 )
 from raylm.data.files.readers import RENAME_FILE, TEXT_SUFFIXES, RawRow, format_position
-from raylm.data.formats.content import is_frequent
+from raylm.data.formats.content import is_frequent, load_row
 from raylm.data.formats.parse import FORMATS, MayOmit, ParsedRow, detect_format, find_content
 from raylm.data.formats.parse_prompts import detect_prompt_format
 from raylm.data.formats.renaming import Columns, get_mapped_columns, rename_columns
 from raylm.data.problems import LayoutProblem, as_utf8
-from raylm.data.schema import load_json, parse_if_json
+from raylm.data.schema import parse_if_json
 from raylm.errors import ColumnsError, DataError, join_names
 from raylm.storage.filesystem import get_suffix
 
@@ -64,7 +64,11 @@ def check_content(file: SourceFile, parse: Parse, kind: str, may_omit: MayOmit |
         ColumnsError: A column with content is unused.
     """
     sample = [raw for raw in read_sample(file) if file.is_guessed(raw.format)]
-    rows = {raw: (row, load_json(raw.text)) for raw in sample if raw.text and (row := _try_parse(parse, raw, file))}
+    rows = {
+        raw: (row, load_row(raw.text, plain=file.options.plain))
+        for raw in sample
+        if raw.text and (row := _try_parse(parse, raw, file))
+    }
     unused = _find_unused_content(rows.values(), may_omit)
     if not unused:
         return

@@ -124,6 +124,8 @@ class SourceFile:
         """Returns the values that determine the rows of the file, for fingerprints."""
         settings = asdict(replace(self, weight=1.0))
         del settings["column_syntax"], settings["is_sampled"]
+        if not self.options.plain:  # digests of these settings are stored
+            del settings["options"]["plain"]
         return settings
 
 
@@ -136,6 +138,7 @@ def list_files(
     accepts_images: Callable[[], bool] | None = None,
     expects_images: bool = True,
     skips_links: bool = False,
+    plain: bool = False,
 ) -> list[SourceFile]:
     """Returns the files of all datasets, in order, with their columns decided.
 
@@ -147,6 +150,7 @@ def list_files(
             Without it, nothing looks for images.
         expects_images: Whether an unused column that's merely named like images is an error for a vision model.
         skips_links: Whether to leave out linked images that the rows may not need, instead of asking the user.
+        plain: `data.plain_values`.
 
     Raises:
         DataError: For files that are missing, unreadable or listed twice, for a setting that would have no effect, and
@@ -167,7 +171,7 @@ def list_files(
         sampled: dict[Hashable, SourceFile] = {}
         for position, (path, options) in enumerate(selection.parts):
             image = selection.captions.get(path, "") if has_captions else ""
-            file = replace(template, path=path, options=replace(options, image=image))
+            file = replace(template, path=path, options=replace(options, image=image, plain=plain))
             group = _find_sample_group(file, position, accepts_images)
             if group in sampled:
                 file = replace(sampled[group], path=path, options=file.options, is_sampled=False)
@@ -288,7 +292,7 @@ def read_sample(file: SourceFile) -> list[RawRow]:
     """Returns a file's first rows, whichever slice of it is used. Raises DataError if the disk or network fails."""
     if get_suffix(file.path) in TEXT_SUFFIXES:  # it has no columns to decide
         return []
-    return read_first_raw_rows(replace(file, options=ReadOptions(sheet=file.options.sheet)))
+    return read_first_raw_rows(replace(file, options=ReadOptions(sheet=file.options.sheet, plain=file.options.plain)))
 
 
 def read_first_raw_rows(file: SourceFile) -> list[RawRow]:
@@ -333,7 +337,7 @@ def _find_sample_group(file: SourceFile, position: int, accepts_images: Callable
         return min(position, _NUM_FIRST_FILES - 1)
     if file.may_find_images and accepts_images and accepts_images():  # any row may be the first one with an image
         return position
-    first = next(read_rows(file.path, ReadOptions(sheet=file.options.sheet)), None)
+    first = next(read_rows(file.path, ReadOptions(sheet=file.options.sheet, plain=file.options.plain)), None)
     if first and isinstance(row := parse_if_json(first.text), dict):
         return first.format, frozenset((name, type(value)) for name, value in row.items())
     return position

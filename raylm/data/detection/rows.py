@@ -13,11 +13,11 @@ from raylm.data.detection.resolve import (
     select_sampled_files,
 )
 from raylm.data.files.readers import RawRow, format_position, read_rows
+from raylm.data.formats.content import load_row
 from raylm.data.formats.parse import ParsedRow, choose_format, parse_row
 from raylm.data.formats.preference_pairs import classify_row
 from raylm.data.formats.reasoning import split_reasoning
 from raylm.data.problems import DropReason, RowProblem, UnusedRow, as_row_problem
-from raylm.data.schema import load_json
 from raylm.errors import DataError
 
 
@@ -134,7 +134,7 @@ def parse_text(text: str, declared_format: str, file: SourceFile, role_map: Mapp
         declared_format: Format according to the file itself.
     """
     format_name = choose_format(file.format, declared_format, file.columns)
-    instance = load_json(text)
+    instance = load_row(text, plain=file.options.plain)
     if format_name == "auto" and not file.columns and isinstance(instance, dict):
         instance = _convert_generated_row(instance)
     return file.resolve_images(parse_row(instance, format_name, role_map, file.columns, file.aliases))

@@ -22,7 +22,7 @@ logger = logging.getLogger(__name__)
 
 _MARKER = "raylm-typed-value"
 _ADVICE = (
-    "A reader that guesses types turns 02134 into 2134 and 1.50 into 1.5, and midnight is written as a date. To keep a "
+    "A reader that guesses types turns 02134 into 2134 and 1.50 into 1.5, and may respell dates. To keep a "
     "file's spelling, read it as text: ray.data.read_csv takes convert_options=pyarrow.csv.ConvertOptions("
     'default_column_type="string"), and pandas takes dtype=str. For JSON, see docs/data.md#numbers-and-dates.'
 )

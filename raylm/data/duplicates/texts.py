@@ -12,12 +12,13 @@ from typing import Any
 from raylm.data.detection.resolve import SourceFile
 from raylm.data.files.documents import hash_block, hash_blocks
 from raylm.data.files.readers import RawRow, format_position
+from raylm.data.formats.content import load_row
 from raylm.data.formats.images import locate_image
 from raylm.data.formats.parse import ParsedRow
 from raylm.data.formats.parse_prompts import choose_prompt_format, parse_prompt_row
 from raylm.data.formats.renaming import rename_columns
 from raylm.data.problems import RowProblem
-from raylm.data.schema import IGNORE_INDEX, load_json
+from raylm.data.schema import IGNORE_INDEX
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,7 +72,8 @@ def read_row_text(raw: RawRow, file: SourceFile, role_map: Mapping[str, str]) ->
         return None
     format_name = choose_prompt_format(file.format, raw.format, file.columns)
     try:
-        row = parse_prompt_row(rename_columns(load_json(raw.text), file.columns, file.aliases), format_name, role_map)
+        loaded = load_row(raw.text, plain=file.options.plain)
+        row = parse_prompt_row(rename_columns(loaded, file.columns, file.aliases), format_name, role_map)
     except (RowProblem, RecursionError, ValueError, TypeError, LookupError, AttributeError):
         return None  # the commands that use the row report its problem
     return _extract_text(row, file.image_folder or file.path)

@@ -106,6 +106,8 @@ class ReadOptions:
     """Whether a text file has one row per line, instead of being a document."""
     image: str = ""
     """Name of the image next to a text file, if the file is its caption."""
+    plain: bool = False
+    """`data.plain_values`."""
 
 
 def find_readable_files(path: str, setting: str, *, revision: str | None = None) -> Listing:
@@ -325,7 +327,7 @@ def _read_spreadsheet(path: str, options: ReadOptions) -> Iterator[RawRow]:
     separators = "\t" if get_suffix(path) == ".tsv" else ",;\t|"
     with open_bytes(path) as stream:
         if get_suffix(path) in WORKBOOK_SUFFIXES:
-            rows = read_sheet(export_sheet(stream.read(), options.sheet), ",")
+            rows = read_sheet(export_sheet(stream.read(), options.sheet, plain=options.plain), ",")
         else:
             rows = read_sheet(io.TextIOWrapper(stream, encoding="utf-8-sig", newline=""), separators)
         for index, (number, row) in enumerate(rows):
@@ -367,7 +369,9 @@ def _read_parquet(path: str, options: ReadOptions) -> Iterator[RawRow]:
     with open_random_access(path) as stream:
         reject_lfs_pointer(stream)
         file = pq.ParquetFile(stream, **PARQUET_OPTIONS)
-        yield from read_record_batches(file.iter_batches(batch_size=_PARQUET_ROWS, use_threads=False))
+        yield from read_record_batches(
+            file.iter_batches(batch_size=_PARQUET_ROWS, use_threads=False), plain=options.plain
+        )
 
 
 def _read_arrow(path: str, options: ReadOptions) -> Iterator[RawRow]:
@@ -383,7 +387,7 @@ def _read_arrow(path: str, options: ReadOptions) -> Iterator[RawRow]:
             stream.seek(0)
             file = pa.ipc.open_file(stream)
             batches = map(file.get_batch, range(file.num_record_batches))
-        yield from read_record_batches(batches)
+        yield from read_record_batches(batches, plain=options.plain)
 
 
 def reject_lfs_pointer(stream: BinaryIO) -> None:
@@ -393,21 +397,23 @@ def reject_lfs_pointer(stream: BinaryIO) -> None:
     stream.seek(0)
 
 
-def read_record_batches(batches: Iterable["pa.RecordBatch"], first_index: int = 0) -> Iterator[RawRow]:
+def read_record_batches(
+    batches: Iterable["pa.RecordBatch"], first_index: int = 0, *, plain: bool = False
+) -> Iterator[RawRow]:
     """Yields exactly one RawRow per table row, numbered from `first_index`."""
     indices = itertools.count(first_index)
     for batch in batches:
         if batch.nbytes <= MAX_ROW_BYTES:
             try:
                 _reject_pickles(batch.schema)
-                yield from map(_to_raw_row, iterate_table(batch), indices)
+                yield from (_to_raw_row(row, next(indices), plain) for row in iterate_table(batch, plain))
             except RowProblem as problem:  # with the columns, so it affects every row
                 yield from (RawRow(next(indices), 0, None, str(problem)) for _ in range(batch.num_rows))
         elif batch.num_rows == 1:
             yield RawRow(next(indices), 0, None, _describe_long_row())
         else:  # one at a time, so that a huge row never becomes a Python object
             for start in range(batch.num_rows):
-                yield from read_record_batches([batch.slice(start, 1)], next(indices))
+                yield from read_record_batches([batch.slice(start, 1)], next(indices), plain=plain)
 
 
 def _reject_pickles(schema: "pa.Schema") -> None:
@@ -415,9 +421,9 @@ def _reject_pickles(schema: "pa.Schema") -> None:
         raise RowProblem(PICKLES_PROBLEM, "Write the file without that column, or store its values as JSON text.")
 
 
-def _to_raw_row(row: dict[str, Any], index: int) -> RawRow:
+def _to_raw_row(row: dict[str, Any], index: int, plain: bool) -> RawRow:
     try:
-        converted = convert_row(row)
+        converted = convert_row(row, plain)
     except RowProblem as problem:
         return RawRow(index, 0, None, str(problem))
     text = str(row[JSON_COLUMN]) if row.keys() == {JSON_COLUMN} else dump_row(converted)

@@ -4,6 +4,8 @@ A clear name (`context`, `prompt_id`) settles it. Otherwise, messages and senten
 heuristics, so a dataset is judged on many rows (`is_frequent`), and the user can override the result.
 """
 
+import ast
+import json
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -26,7 +28,16 @@ from raylm.data.column_names import (
     read_name,
 )
 from raylm.data.problems import RowProblem
-from raylm.data.schema import MESSAGE_KEYS, ROLE_ALIASES, ROLES, format_as_text, parse_if_json
+from raylm.data.schema import (
+    DECODER,
+    MESSAGE_KEYS,
+    ROLE_ALIASES,
+    ROLES,
+    UnusableText,
+    format_as_text,
+    load_json,
+    parse_if_json,
+)
 
 LABEL_COLUMNS = ("label", "kto_tag")
 """Names of columns in which true and false mark good and bad completions."""
@@ -40,6 +51,9 @@ _MEDIA_FILE = re.compile(
     r"^data:(video|audio)/|\.(gif|jpe?g|png|mp4|avi|mov|mkv|webm|wav|mp3|flac|ogg|m4a)(\?|$)", re.I
 )
 _ROLE_NAMES = (*ROLES, *ROLE_ALIASES)
+_PYTHON_MESSAGES = re.compile(rf"\[?\{{(?=').*?'(role|from)': '({'|'.join(_ROLE_NAMES)})'", re.S)
+_MISSING_COMMA = re.compile(r"""('(?:[^'\\]++|\\.)*+'|"(?:[^"\\]++|\\.)*+")|(?<=\})\s+(?=\{)""")
+"""A Python string, in a group, or the gap between two dicts in a printed NumPy array."""
 _YEAR = re.compile(r"\b(19|20)\d\d\b")
 _UNSPACED = re.compile("[\u0e00-\u0eff\u1000-\u109f\u1780-\u17ff\u3040-\u30ff\u3400-\u9fff]")
 """Letters of scripts without spaces between words. Two of them count as a word."""
@@ -168,6 +182,29 @@ def format_completion(value: JsonValue, key: str) -> JsonValue:
         remedy = "Store only the text. To train on the JSON itself, store it as a string."
         raise RowProblem(f"{key} wraps its text in an object with a type or a score.", remedy)
     return format_as_text(value)
+
+
+def load_row(text: str, *, plain: bool) -> Any:
+    """Parses a row's JSON, and any messages that pandas wrote into its cells as Python source. See `load_json` for
+    errors, and `data.plain_values` for `plain`."""
+    if plain:
+        return DECODER.decode(text)
+    row = load_json(text)
+    for name, cell in row.items() if isinstance(row, dict) else ():
+        if isinstance(cell, str) and cell.startswith(("[{'", "{'")) and _PYTHON_MESSAGES.match(cell):
+            row[name] = _parse_python_messages(name, cell)
+    return row
+
+
+def _parse_python_messages(name: str, source: str) -> JsonValue:
+    literal = _MISSING_COMMA.sub(lambda gap: gap[1] or ",", source)
+    try:
+        value: JsonValue = json.loads(json.dumps(ast.literal_eval(literal)))
+    except (ValueError, SyntaxError, TypeError, MemoryError):
+        if not source.endswith(("}]", "}")):  # prose that quotes some messages
+            return source
+        return UnusableText.of(source, f"{name} has messages as Python source. Save the rows as JSON Lines instead.")
+    return value if is_messages(value) else source
 
 
 def parse_container(value: JsonValue) -> JsonValue:

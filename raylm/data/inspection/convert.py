@@ -1,6 +1,5 @@
 """Writes rows as JSON Lines in raylm's standard formats: for `raylm data convert`, `generate` and held-out rows."""
 
-import json
 import re
 from collections import deque
 from collections.abc import Collection, Mapping, Sequence
@@ -15,12 +14,13 @@ from raylm.data.dataset import Use, open_dataset
 from raylm.data.detection.resolve import SourceFile, log_layouts
 from raylm.data.detection.rows import check_columns, iterate_file, parse_text
 from raylm.data.files.readers import LINES
+from raylm.data.formats.content import load_row
 from raylm.data.formats.images import as_content_parts, locate_image
 from raylm.data.formats.parse import ParsedRow
 from raylm.data.formats.preference_pairs import classify_row, select_pair
 from raylm.data.formats.renaming import find_own_names, fold_name, rename_columns
 from raylm.data.prompts import PromptUse
-from raylm.data.schema import load_json
+from raylm.data.schema import dump_json
 from raylm.errors import DataError
 from raylm.storage.locks import work_folder
 from raylm.storage.urls import hide_secrets
@@ -59,7 +59,7 @@ def convert_dataset(config: DataConfig, target: Path) -> int:
                 for file_row in file_rows:
                     if file_row.row is None:
                         raise DataError(file_row.where, file_row.problem)
-                    file.write(json.dumps(_to_json_object(file_row.row, file_row.where), ensure_ascii=False) + "\n")
+                    file.write(dump_json(_to_json_object(file_row.row, file_row.where)) + "\n")
                     num_rows += 1
             (work_dir / target.name).replace(target)
     except OSError as error:
@@ -77,7 +77,7 @@ def format_standalone_rows(rows: pa.Table, files: Sequence[SourceFile], role_map
     for raw in rows.to_pylist():
         file = files[raw["file"]]
         row = parse_text(raw["text"], raw["format"], file, role_map)
-        lines.append(json.dumps(_to_standalone_object(row, file.path), ensure_ascii=False) + "\n")
+        lines.append(dump_json(_to_standalone_object(row, file.path)) + "\n")
     return "".join(lines)
 
 
@@ -86,7 +86,7 @@ def format_prompt_rows(rows: pa.Table, files: Sequence[SourceFile], use: PromptU
     lines = []
     for raw in rows.to_pylist():
         file = files[raw["file"]]
-        original = load_json(raw["text"])
+        original = load_row(raw["text"], plain=file.options.plain)
         named = {name: original[name] for name in sorted(use.reward_columns or ()) if name in original}
         row = named | rename_columns(original, file.columns)
         own_names = find_own_names(row, file.aliases)  # these few rows might not give the same guess
@@ -94,7 +94,7 @@ def format_prompt_rows(rows: pa.Table, files: Sequence[SourceFile], use: PromptU
             row["prompt"] = row[own_names["prompt"]]
         if raw["format"] == LINES and "text" in row:  # `text` alone would no longer be a user message
             row["prompt"] = row["text"]
-        lines.append(json.dumps(row) + "\n")
+        lines.append(dump_json(row, ensure_ascii=True) + "\n")
     return "".join(lines)
 
 
@@ -117,7 +117,7 @@ def to_openai_format(messages: Sequence[Mapping[str, Any]]) -> list[dict[str, An
                 ids.append(call.get("id") or f"call-{len(converted)}-{len(ids)}")
                 function = dict(call["function"])
                 if not isinstance(function["arguments"], str):
-                    function["arguments"] = json.dumps(function["arguments"], ensure_ascii=False)
+                    function["arguments"] = dump_json(function["arguments"])
                 message["tool_calls"].append({"id": ids[-1], "type": "function", "function": function})
         elif message["role"] == "tool" and ids:
             message = {"tool_call_id": ids.popleft(), **message}

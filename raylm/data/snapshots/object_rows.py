@@ -4,10 +4,10 @@ table_rows.py converts the values. Image paths also become absolute here, becaus
 the file.
 """
 
-import json
 import os
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -34,7 +34,7 @@ from raylm.data.files.table_rows import (
 from raylm.data.formats.images import locate_image
 from raylm.data.formats.renaming import IMAGE_KEYS, Columns, fold_name, get_mapped_columns
 from raylm.data.problems import RowProblem
-from raylm.data.schema import IMAGE_PART_KEYS, parse_if_json
+from raylm.data.schema import IMAGE_PART_KEYS, dump_json, parse_if_json
 
 if TYPE_CHECKING:
     import datasets
@@ -42,7 +42,7 @@ if TYPE_CHECKING:
 
 
 def encode_object(
-    value: object, columns: Columns, working_dir: str, typed: dict[KeyPath, str] | None = None
+    value: object, columns: Columns, working_dir: str, typed: dict[KeyPath, str] | None = None, *, plain: bool = False
 ) -> Iterator[str]:
     """Yields each row of an object as a line of JSON.
 
@@ -52,6 +52,7 @@ def encode_object(
         columns: The dataset's `columns`.
         working_dir: The folder that image paths are relative to.
         typed: Receives an example from each place where the first rows have numbers, booleans or times.
+        plain: `data.plain_values`.
 
     Raises:
         RowProblem: A row can't be encoded.
@@ -60,60 +61,64 @@ def encode_object(
     mapped_columns = frozenset(map(fold_name, get_mapped_columns(columns)))
     image_columns |= set(IMAGE_KEYS) - mapped_columns
     locator = _ImageLocator(frozenset(map(fold_name, image_columns)), mapped_columns, working_dir)
-    for index, row in enumerate(_iterate_rows(value)):
+    for index, row in enumerate(_iterate_rows(value, plain)):
         if not isinstance(row, Mapping):
             raise RowProblem(f"has the type {type(row).__name__}.", "Each row must be a dict.")
         images = {column: _as_images(row[column]) for column in row if fold_name(str(column)) in locator.image_columns}
-        converted = convert_row({**row, **images})
+        converted = convert_row({**row, **images}, plain)
         if typed is not None and index < NUM_FIRST_ROWS:
             for path, text in find_typed_values(row):
                 typed.setdefault(path, text)
         yield dump_row({column: locator.locate(column, cell) for column, cell in converted.items()})
 
 
-def _iterate_rows(value: Any) -> Iterator[object]:
+def _iterate_rows(value: Any, plain: bool) -> Iterator[object]:
     match find_object_type(value):
         case "pyarrow.Table":
-            return iterate_table(value)
+            return iterate_table(value, plain)
         case "pandas.DataFrame":
-            return join_columns(list(value.columns), [_iterate_series(series) for _, series in value.items()])
+            return join_columns(list(value.columns), [_iterate_series(series, plain) for _, series in value.items()])
         case "datasets.Dataset":
-            return _iterate_dataset(value)
+            return _iterate_dataset(value, plain)
         case "datasets.IterableDataset":
-            return _iterate_stream(value)
+            return _iterate_stream(value, plain)
     return iter(value)
 
 
-def _iterate_series(series: "pd.Series") -> Iterator[object]:
+def _iterate_series(series: "pd.Series", plain: bool) -> Iterator[object]:
     import pandas as pd
 
     if isinstance(series.dtype, pd.ArrowDtype) or series.dtype == np.float32:
-        return iterate_column(pa.array(series))
+        return iterate_column(pa.array(series), plain)
+    if pd.api.types.is_datetime64_dtype(series) and series.equals(series.dt.normalize()):  # pandas shows only dates
+        return iter(series.dt.date)
     return iter(series)
 
 
-def _iterate_dataset(dataset: "datasets.Dataset") -> Iterator[object]:
+def _iterate_dataset(dataset: "datasets.Dataset", plain: bool) -> Iterator[object]:
     """Images stay undecoded, because saving a decoded photo without loss takes ten times the space."""
     row_format = dataset.format
     if row_format["type"] == "custom":  # `set_transform`
-        return map(_drop_row_padding, dataset)
+        return _drop_row_padding(dataset, plain)
     columns = None if row_format["output_all_columns"] else row_format["columns"]
-    return (row for table in dataset.with_format("arrow", columns).iter(SLICE_ROWS) for row in iterate_table(table))
+    tables = dataset.with_format("arrow", columns).iter(SLICE_ROWS)
+    return (row for table in tables for row in iterate_table(table, plain))
 
 
-def _iterate_stream(stream: "datasets.IterableDataset") -> Iterator[object]:
+def _iterate_stream(stream: "datasets.IterableDataset", plain: bool) -> Iterator[object]:
     """A stream isn't read as Arrow, which fails if Python code yields ragged rows."""
     stream = stream.with_format(None)
     if stream.features:
-        decoders = {field.name: build_decoder(field.type) for field in stream.features.arrow_schema}
+        decoders = {field.name: build_decoder(field.type, plain) for field in stream.features.arrow_schema}
+        unknown = partial(drop_padding, padded=plain)
         rows = stream.decode(False)
-        return ({name: decoders.get(name, drop_padding)(cell) for name, cell in row.items()} for row in rows)
+        return ({name: decoders.get(name, unknown)(cell) for name, cell in row.items()} for row in rows)
     was_never_a_table = stream.info.builder_name == "generator" and not stream.info.dataset_size
-    return iter(stream) if was_never_a_table else map(_drop_row_padding, stream)
+    return iter(stream) if was_never_a_table else _drop_row_padding(stream, plain)
 
 
-def _drop_row_padding(row: Mapping[str, Any]) -> dict[str, Any]:
-    return {column: drop_padding(cell) for column, cell in row.items()}
+def _drop_row_padding(rows: Iterable[Mapping[str, Any]], plain: bool) -> Iterator[object]:
+    return ({column: drop_padding(cell, plain) for column, cell in row.items()} for row in rows)
 
 
 @dataclass(frozen=True, slots=True)
@@ -131,7 +136,7 @@ class _ImageLocator:
         if isinstance(value, str) and value[:1] == "[" and '"image' in value:  # messages as JSON text
             parsed = parse_if_json(value)
             located = self._locate_in_messages(parsed)
-            return value if located == parsed else json.dumps(located, ensure_ascii=False)
+            return value if located == parsed else dump_json(located)
         return self._locate_in_messages(value)
 
     def _names_images(self, column: str, value: JsonValue) -> bool:

@@ -32,12 +32,14 @@ class DataObject:
         index: Its position among the datasets of this setting.
         value: The object.
         columns: The `columns` of the dataset.
+        plain: `data.plain_values`.
     """
 
     setting: str
     index: int
     value: Any
     columns: Mapping[str, Any]
+    plain: bool = False
 
     @property
     def where(self) -> str:
@@ -115,7 +117,9 @@ def load_with_objects(
     if any(item.is_on_ray for item in objects):
         refuse_ray_client()
     shared = config.data.columns if isinstance(config, TrainConfig) else getattr(config, "columns", {})
-    return LoadedConfig(config, tuple(replace(item, columns={**item.columns, **shared}) for item in objects))
+    plain = isinstance(config, TrainConfig) and config.data.plain_values
+    objects = tuple(replace(item, columns={**item.columns, **shared}, plain=plain) for item in objects)
+    return LoadedConfig(config, objects)
 
 
 class _ObjectFinder:

@@ -137,7 +137,7 @@ class SnapshotWriter:
             if data_object.is_on_ray:
                 yield from self._read_on_ray(data_object, max_rows)
             else:
-                yield from _cut_chunks(data_object.value, data_object.columns, os.getcwd(), max_rows)
+                yield from _cut_chunks(data_object.value, data_object.columns, os.getcwd(), data_object.plain, max_rows)
         except Exception as error:  # the user's own functions may raise anything
             raise DataError(data_object.where, f"cannot be read: {_describe_cause(error).rstrip('.')}.") from error
 
@@ -145,10 +145,11 @@ class SnapshotWriter:
         from ray.data.dataset import MaterializedDataset
 
         columns = data_object.columns
+        plain = data_object.plain
         working_dir = os.getcwd()
 
         def stage_block(block: object) -> Iterator[pa.Table]:  # an Arrow table or a data frame
-            for chunk in _cut_chunks(block, columns, working_dir):
+            for chunk in _cut_chunks(block, columns, working_dir, plain):
                 result = chunk
                 if isinstance(chunk, Chunk):
                     with suppress(OSError, StorageError):
@@ -219,12 +220,12 @@ def _hash_file(file: AnyPath) -> str | None:
 
 
 def _cut_chunks(
-    value: object, columns: Columns, working_dir: str, max_rows: int | None = None
+    value: object, columns: Columns, working_dir: str, plain: bool, max_rows: int | None = None
 ) -> Iterator[Chunk | RowProblem]:
     """Yields the rows in chunks. A problem comes after all rows before it, so that the driver can number its row."""
     problems = []
     typed: dict[KeyPath, str] = {}
-    rows = islice(encode_object(value, columns, working_dir, typed), max_rows)
+    rows = islice(encode_object(value, columns, working_dir, typed, plain=plain), max_rows)
 
     def read_until_problem() -> Iterator[bytes]:
         try:

@@ -51,7 +51,7 @@ from raylm.storage.remote_path import parse_path, read_file_size
 from raylm.utils.keys import compute_key
 from raylm.utils.threads import map_in_threads
 
-_VERSION = 11
+_VERSION = 12
 """Part of the cache keys. Increase it with every change after which a file has other pieces."""
 _PIECES_PER_SCAN = 32
 """Number of pieces that one task finds in JSON Lines. This takes about as long as copying one compressed piece."""
@@ -228,7 +228,8 @@ class PieceSource:
         if None in sizes:
             return [_IndexTask(group)]
         size = sum(filter(None, sizes))
-        skips_rows = self.config.max_rows or self.config.sample < 1 or files[0].options != ReadOptions()
+        options = replace(files[0].options, plain=False)
+        skips_rows = self.config.max_rows or self.config.sample < 1 or options != ReadOptions()
         if skips_rows or not _is_plain_json_lines(files[0].path):
             return [_IndexTask(group, size / self.config.piece_bytes)]
         piece_bytes = self.config.max_piece_bytes

@@ -1,7 +1,8 @@
 """Reads Parquet files in place: the footer gives the pieces, and a piece is decoded only when a window needs it.
 
-A file is identified by its size, its footer and a few samples of its bytes, so a run starts without reading it, and a
-copy is the same file. The cost: an edit that changes none of the three goes unnoticed.
+A local file is identified by its hash, and a large remote one by its version. With `data.plain_values`, a large file
+keeps the identity that raylm 0.9 stored: its size, its footer and samples of its bytes. That can miss an edit, so its
+tokens are cached by version (window_reader.py).
 
 Large Hub files save requests instead: the Hub's hash identifies them, and their pieces are whole row groups. That holds
 whether they're streamed or downloaded, so free disk space never changes a run's batches.
@@ -16,6 +17,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import lru_cache
 from itertools import accumulate, islice
+from pathlib import Path
 
 import numpy as np
 import pyarrow as pa
@@ -24,8 +26,10 @@ import pyarrow.parquet as pq
 from raylm.config.data import DataConfig
 from raylm.data.detection.resolve import SourceFile
 from raylm.data.files.readers import PARQUET_OPTIONS, read_record_batches, reject_lfs_pointer
+from raylm.data.files.table_rows import JSON_COLUMN
 from raylm.data.streaming.pieces import DataPiece, encode_columns, make_change_error, open_in_place
 from raylm.data.tokenization.raw_tables import make_sample_generator
+from raylm.models.files.folder import digest_file
 from raylm.storage.filesystem import WEB_SCHEMES, format_path, get_scheme, get_suffix
 from raylm.storage.hub_files import find_hub_entry, get_commit
 from raylm.utils.keys import compute_key
@@ -77,7 +81,7 @@ class ParquetSource:
             DataError: The file can't be read as Parquet.
         """
         with self._open(format_path(self.file.path)) as (parquet, footer):
-            min_row_bytes = _measure_row_bytes(parquet)
+            min_row_bytes = _measure_row_bytes(parquet, self.file.options.plain)
         for start, stop, num_bytes in self._cut(footer, min_row_bytes):
             rows = self._list_sampled_rows(start, stop)[:max_rows]
             if len(rows):
@@ -148,12 +152,13 @@ class ParquetSource:
             last_line=stop,
             row_group=bisect_right(footer.starts, start) - 1,
             version=self.version,
+            plain=self.file.options.plain,
         )
 
     def _digest(self, start: int, stop: int) -> str:
         config = self.config
         sample = [config.sample, config.split_seed, self.number] if config.sample < 1 else None
-        return compute_key(_identify(self.file.path, self.version), start, stop, sample)
+        return compute_key(_identify(self.file.path, self.version, self.file.options.plain), start, stop, sample)
 
     @contextmanager
     def _open(self, where: str) -> Iterator[tuple[pq.ParquetFile, _Footer]]:
@@ -214,14 +219,17 @@ def _read_footer(path: str, version: str) -> _Footer:
 
 
 @lru_cache(maxsize=1024)
-def _identify(path: str, version: str) -> str:
-    """Returns a hash of a file's size, its footer and samples of its bytes, which cover all of a small file."""
+def _identify(path: str, version: str, plain: bool) -> str:
+    """Returns a file's identity. Samples cover all of a small file, and a snapshot has its digest in its footer, so
+    these are the same wherever they're stored."""
     if _is_large_hub_file(path):
         return compute_key(format_path(path), find_hub_entry(path).blob_id)
     metadata = _read_footer(path, version).metadata
     footer_bytes = metadata.serialized_size + 8  # it ends with its length and "PAR1"
     with open_in_place(path, format_path(path)) as stream:
         size = stream.seek(0, io.SEEK_END)
+        if size > _NUM_SAMPLES * _SAMPLE_BYTES and not plain and metadata.schema.names != [JSON_COLUMN]:
+            return compute_key(format_path(path), version) if get_scheme(path) else digest_file(Path(path))
         gap = max(_SAMPLE_BYTES, math.ceil(size / _NUM_SAMPLES))
         samples = [(offset, _SAMPLE_BYTES) for offset in range(0, size, gap)]
         if gap > _SAMPLE_BYTES:
@@ -243,7 +251,7 @@ def _sample_columns(metadata: pq.FileMetaData) -> Iterator[tuple[int, int]]:
             yield offset, min(chunk.total_compressed_size, _COLUMN_SAMPLE_BYTES)
 
 
-def _measure_row_bytes(parquet: pq.ParquetFile) -> int:
+def _measure_row_bytes(parquet: pq.ParquetFile, plain: bool) -> int:
     """Returns the mean size as text of some rows near the start. The footer's sizes can be far smaller, because Parquet
     stores a repeated value, such as a system prompt, only once."""
     metadata = parquet.metadata
@@ -253,5 +261,6 @@ def _measure_row_bytes(parquet: pq.ParquetFile) -> int:
     num_near = metadata.num_rows * _MEASURED_BYTES / max(stored_bytes, _MEASURED_BYTES)
     gap = min(math.ceil(num_near / _MEASURED_ROWS), _MAX_MEASURED_GAP)
     batches = islice(parquet.iter_batches(gap, use_threads=False), _MEASURED_ROWS)
-    sizes = [len(row.text or row.problem) for row in read_record_batches(batch.slice(0, 1) for batch in batches)]
+    rows = read_record_batches((batch.slice(0, 1) for batch in batches), plain=plain)
+    sizes = [len(row.text or row.problem) for row in rows]
     return sum(sizes) // len(sizes) if sizes else 1

@@ -16,7 +16,7 @@ from raylm.data.tokenization.row_tokenizer import RowTokenizer
 from raylm.data.tokenization.source import load_template
 from raylm.utils.keys import compute_key
 
-TOKENS_VERSION = 49
+TOKENS_VERSION = 50
 """Part of the cache key. Bump it whenever a change affects a row's tokens or columns."""
 
 
@@ -35,7 +35,9 @@ def compute_cache_keys(dataset: FileDataset) -> tuple[str, ...]:
         include={"max_seq_len", "chunk_len", "loss_on", "truncation", "allow_special_tokens", "role_map", "system"}
     )
     shared = (TOKENS_VERSION, vocabulary, text, date, options)
-    return tuple(compute_key(*shared, file.format, file.columns, file.aliases) for file in dataset.files)
+    return tuple(
+        compute_key(*shared, file.format, file.columns, file.aliases, file.options.plain) for file in dataset.files
+    )
 
 
 @dataclass(frozen=True, slots=True)

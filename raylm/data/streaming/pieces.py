@@ -47,6 +47,8 @@ class DataPiece:
     """For Parquet that is read in place, the row group of the first row."""
     version: str = field(default="", compare=False)
     """For Parquet, the file's version when it was listed. While that lasts, reads needn't identify the file again."""
+    plain: bool = False
+    """For Parquet, `data.plain_values`."""
 
     @property
     def is_copy(self) -> bool:
@@ -185,7 +187,8 @@ def parse_piece(piece: DataPiece, content: bytes, indices: np.ndarray | None = N
         table = decode_table(content)
         if indices is not None:
             table = table.filter(np.isin(table.column(0), indices))
-        rows = zip(read_record_batches(table.remove_column(0).to_batches()), table.column(0).to_pylist(), strict=True)
+        converted = read_record_batches(table.remove_column(0).to_batches(), plain=piece.plain)
+        rows = zip(converted, table.column(0).to_pylist(), strict=True)
         return build_raw_table(piece.file, [replace(row, index=index) for row, index in rows])
     if piece.offset is not None:
         lines = split_lines(io.BytesIO(content), first_index=piece.first_index, first_line=piece.first_line)

@@ -95,7 +95,7 @@ def add_tokenize_step(rows: DataObject, first_rows: FileDataset, typed: dict[Key
 
     def tokenize(block: object) -> Iterator[pa.Table]:  # an Arrow table or a data frame
         dataset: FileDataset = load_shared(shared)
-        texts = _encode_block(block, columns, working_dir)
+        texts = _encode_block(block, columns, working_dir, dataset.config.plain_values)
         while batch := list(islice(texts, BATCH_ROWS)):
             raw_rows = [RawRow(index, 0, text) for index, text in enumerate(batch)]
             with tokenizing_in_task():
@@ -135,14 +135,14 @@ def _read_texts(
     ordered = copy_with_own_context(dataset)
     ordered.context.execution_options.preserve_order = True
     for block in ordered.iter_batches(batch_size=None, batch_format=None):
-        yield from _encode_block(block, rows.columns, os.getcwd(), typed)
+        yield from _encode_block(block, rows.columns, os.getcwd(), rows.plain, typed)
 
 
 def _encode_block(
-    block: object, columns: Columns, working_dir: str, typed: dict[KeyPath, str] | None = None
+    block: object, columns: Columns, working_dir: str, plain: bool, typed: dict[KeyPath, str] | None = None
 ) -> Iterator[str]:
     try:
-        yield from encode_object(block, columns, working_dir, typed)
+        yield from encode_object(block, columns, working_dir, typed, plain=plain)
     except RowProblem as problem:
         raise DataError(_WHERE, f"a row {problem.problem}", problem.remedy) from None
 

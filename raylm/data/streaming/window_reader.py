@@ -328,7 +328,8 @@ class WindowReader:
 
     def _get_name(self, piece: DataPiece) -> str:
         """Returns the name of the tokens of a piece in the cache. They contain the positions of their rows."""
-        return compute_key(self._dataset.keys[piece.file], piece.digest, piece.first_index, piece.first_line)
+        version = piece.plain and piece.version  # its digest can miss an edit
+        return compute_key(self._dataset.keys[piece.file], piece.digest, piece.first_index, piece.first_line, version)
 
     def _get_slice_name(self, slice_: PieceSlice) -> str:
         return compute_key(self._get_name(slice_.piece), slice_.start, slice_.stop, slice_.is_spread)

@@ -2,11 +2,11 @@
 
 from collections.abc import Callable, Mapping, Sequence
 from datetime import date
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import Any
 
 from raylm.data.problems import RowProblem
-from raylm.data.schema import IMAGE_MARK, Message, Tool
+from raylm.data.schema import IMAGE_MARK, Message, Tool, dump_json
 from raylm.errors import ModelError, first_line
 from raylm.models.template_defaults import remove_default_system
 
@@ -26,12 +26,7 @@ class JinjaRenderer:
             get_source: Returns the template for a list of tools, or for None.
             name: Name of the template, for messages.
         """
-        from transformers.utils.chat_template_utils import (
-            _compile_jinja_template,  # there is no public function for the sandbox
-        )
-
         self._get_source = get_source
-        self._compile = _compile_jinja_template
         self._name = name
         self._base_variables = {"documents": None, **special_tokens}
         self._needs_parts_cache: dict[str, bool] = {}
@@ -96,7 +91,7 @@ class JinjaRenderer:
         import jinja2
 
         try:
-            template = self._compile(source)
+            template = _compile(source)
         except jinja2.exceptions.TemplateSyntaxError as error:
             raise ModelError(self._name, f"is not valid Jinja: {error}.", "Fix it, or set data.template.") from None
         environment = template.environment
@@ -119,6 +114,16 @@ def list_variables(source: str) -> frozenset[str]:
     from transformers.utils.chat_template_utils import _get_template_variables
 
     return frozenset(_get_template_variables(source)) - {"messages", "tools", "documents", "add_generation_prompt"}
+
+
+@lru_cache
+def _compile(source: str) -> Any:
+    """Returns a sandboxed template whose `tojson` keeps the spelling of numbers in tool calls."""
+    from transformers.utils.chat_template_utils import _compile_jinja_template  # there is no public function
+
+    template = _compile_jinja_template(source)
+    template.environment.filters["tojson"] = partial(dump_json, dumps=template.environment.filters["tojson"])
+    return template
 
 
 @lru_cache

@@ -1,11 +1,16 @@
 """Excel workbooks train on what a person typed."""
 
-from datetime import datetime
+import io
+import re
+import zipfile
+from datetime import date, datetime, timedelta
 from pathlib import Path
 
 import pytest
 
 from raylm.config.data import DataConfig
+from raylm.data.detection.rows import FileRow
+from raylm.data.files.number_formats import format_shown
 from raylm.data.inspection.preview import preview_rows
 from raylm.errors import DataError
 from tests.data.remote_support import read, values_of
@@ -23,7 +28,11 @@ def test_cells_are_trained_as_typed(tiny_model_dir: Path, tmp_path: Path) -> Non
         "0.3": 0.1 + 0.2,
         "0.00001": 1e-5,
         "TRUE": True,
-        "2026-03-01": datetime(2026, 3, 1),
+        "2026-03-01": date(2026, 3, 1),
+        "2026-03-01 00:00": datetime(2026, 3, 1),
+        "02134": (2134, "00000"),
+        "15%": (0.15, "0%"),
+        "$1,024.50": (1024.5, '"$"#,##0.00'),
         "2026-03-01 09:00": datetime(2026, 3, 1, 9),
     }
     table = [[], ["Our FAQ"], ["question", "answer"], *(["What?", value] for value in cells.values())]
@@ -33,6 +42,63 @@ def test_cells_are_trained_as_typed(tiny_model_dir: Path, tmp_path: Path) -> Non
     trained = ["".join(text for _, text, has_loss in row.tokens if has_loss) for row in rows]
     assert trained == [f"{text}<|im_end|>" for text in [*cells, "Yes."]]
     assert rows[0].position == "row 4"
+
+
+ACCOUNTING = r'_("$"* #,##0.00_);_("$"* \(#,##0.00\);_("$"* "-"??_);_(@_)'
+
+
+@pytest.mark.parametrize(
+    ("value", "code", "shown"),
+    [
+        (1 / 3, "0.00", "0.33"),
+        (2.675, "0.00", "2.68"),
+        (2.5, "0", "3"),
+        (-0.001, "0.00", "0.00"),
+        (0.5, "#.0#", ".5"),
+        (0.1234, "0.0%", "12.3%"),
+        (15.0, '0"%"', "15%"),
+        (-1234567.0, "#,##0", "-1,234,567"),
+        (-24.5, "$0.00", "-$24.50"),
+        (24.5, r"#,##0.00\ [$€-407]", "24.50 €"),
+        (-24.5, "0.00_);[Red](0.00)", "(24.50)"),
+        (-24.5, ACCOUNTING, "$(24.50)"),
+        (0.0, ACCOUNTING, "$-"),
+        (datetime(2026, 3, 1, 9), "[$-409]mmm yyyy", "2026-03-01"),
+        *((1234.5, code, None) for code in ("0.00E+00", "# ?/?", "0,", "000-0000", "[<10]0;0.0", ";;;")),
+        (timedelta(hours=30), "[h]:mm", None),
+    ],
+)
+def test_number_formats(value: object, code: str, shown: str | None) -> None:
+    assert format_shown(value, code) == shown
+
+
+@pytest.mark.parametrize(
+    ("value", "plain", "problem"),
+    [("#N/A", "", "#N/A"), ("=A2", "", "without a result"), ((2125550123, "(000) 000-0000"), "2125550123", "format")],
+)
+def test_an_unreadable_cell_rejects_its_row_only_if_it_is_trained(
+    tmp_path: Path, value: object, plain: str, problem: str
+) -> None:
+    def read_row(header: list[str], **settings: bool) -> FileRow:
+        (tmp_path / "a.xlsx").write_bytes(build_workbook({"FAQ": [header, ["Who?", "Ann", value]]}))
+        (row,) = open_train(DataConfig(train=str(tmp_path / "a.xlsx"), **settings), "unused").read_rows()
+        return row
+
+    assert read_row(["instruction", "output", "phone"]).row
+    assert re.match(f"cell C2 .*{problem}", read_row(["instruction", "output", "input"]).problem)
+    assert read_row(["instruction", "id", "output"], plain_values=True).row.fields["messages"][1]["content"] == plain
+
+
+def test_a_small_file_with_a_huge_sheet_is_refused(tmp_path: Path) -> None:
+    file = tmp_path / "a.xlsx"
+    file.write_bytes(build_workbook({"FAQ": [["text"], ["a"], *[[]] * (2**20 - 3), [None] * 25 + [" "]]}))
+    assert "Z1048576" in read(str(file))[0].problem
+    content = io.BytesIO(build_workbook({"FAQ": [["text"], ["a"]]}))
+    with zipfile.ZipFile(content, "a") as archive:
+        archive.writestr("xl/sharedStrings2.xml", "")
+        archive.filelist[-1].file_size = 2**30
+    file.write_bytes(content.getvalue())
+    assert "unpacks to more than" in read(str(file))[0].problem
 
 
 def test_several_sheets_of_data_need_a_choice(tmp_path: Path) -> None:

@@ -50,12 +50,12 @@ def test_any_pieces_have_their_own_rows(
     assert not (tmp_path / "cache" / "rows").exists()
 
 
-def test_listing_and_reading_a_piece_skip_most_of_the_file(tmp_path: Path) -> None:
+def test_reading_a_piece_skips_most_of_the_file(tmp_path: Path) -> None:
     rng = random.Random(0)
     texts = [rng.randbytes(1000).hex() for _ in range(16_000)]
     file = _write(tmp_path / "a.parquet", texts, row_group_size=100, compression=None, write_statistics=False)
-    make_piece_source(tmp_path, _write(tmp_path / "imports.parquet", TEXTS)).list_pieces()
     source = make_piece_source(tmp_path, file, piece_bytes=2**18)
+    source.list_pieces()
     before = _count_read_bytes()
     (read,) = source.read_pieces(source.list_pieces()[-1:])
     assert _count_read_bytes() - before < file.stat().st_size / 5
@@ -74,16 +74,19 @@ def test_a_repeated_value_is_found_after_the_first_rows(tmp_path: Path) -> None:
     assert sum(piece.num_bytes for piece in pieces) == pytest.approx(6000 * 20_000, rel=0.1)
 
 
-def test_one_corrected_label_makes_a_large_file_a_new_one(tmp_path: Path) -> None:
+@pytest.mark.parametrize("plain", [False, True])
+def test_an_edit_anywhere_in_a_large_file_misses_the_cache(tiny_model_dir: Path, tmp_path: Path, plain: bool) -> None:
+    """The edit keeps the size and the footer, and lies between the samples that identify a file with plain values."""
     rng = random.Random(0)
-    texts = [rng.randbytes(1000).hex() for _ in range(4000)]
-    digests = []
-    for position in (2000, 2001):
-        pq.write_table(
-            pa.table({"text": texts, "label": np.arange(4000) == position}), tmp_path / "a.parquet", compression=None
-        )
-        digests.append(make_piece_source(tmp_path, tmp_path / "a.parquet", piece_bytes=2**21).list_pieces()[0].digest)
-    assert digests[0] != digests[1]
+    table = pa.table({"text": TEXTS, "id": [rng.randbytes(6_000_000 // len(TEXTS)) for _ in TEXTS]})
+    file = tmp_path / "a.parquet"
+    pq.write_table(table, file, compression=None, write_statistics=False, row_group_size=1)
+    before = open_windows(tiny_model_dir, tmp_path, file, plain_values=plain)
+    assert fill_cache(before) > 0 == fill_cache(before)
+    file.write_bytes(file.read_bytes().replace(b"text 0021", b"text 002x"))
+    after = open_windows(tiny_model_dir, tmp_path, file, plain_values=plain)
+    assert fill_cache(after) > 0
+    assert (after.digest_source(0) == before.digest_source(0)) == plain
 
 
 @pytest.mark.parametrize("row_group_size", [10, 1000])
