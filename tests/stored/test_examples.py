@@ -9,7 +9,10 @@ from safetensors.torch import load_file
 
 import raylm
 from raylm.cli.entry import main
+from raylm.data.duplicates.texts import ComparedRow, RowText
+from raylm.errors import CheckpointError
 from raylm.evaluation.page import read_evaluation_report
+from raylm.evaluation.training_rows import EvaluatedRows, _search_run
 from raylm.reports.run_evaluation import read_run_evaluation
 from raylm.runs.attempts import read_attempts
 from raylm.runs.run_dir import RunDir
@@ -104,6 +107,21 @@ def test_a_run_resumes_with_the_losses_of_its_own_release(name, expected, reques
     in_process.train(Path("runs", name, "config.yaml"), ["resume=auto", "callbacks=[]"])
     assert read_losses(Path("runs", name)) == pytest.approx(expected["metrics"][name], abs=2e-4)
     assert read_files(Path("runs", name)).get(Path("runs", name, "held-out.jsonl")) == held_out
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("name", ["excel", "numbers", "streamed"])
+def test_a_run_with_typed_values_is_checked_for_leaks(name, expected):
+    tasks = {"task": EvaluatedRows([ComparedRow(0, "question 0", RowText("Tax?", "1.0"))])}
+    assert not _search_run(RunDir(Path("runs", name).absolute()), tasks, None)["task"].problem
+
+
+@pytest.mark.integration
+def test_a_run_with_typed_values_refuses_an_edited_file(expected):
+    file = Path("prices.jsonl")
+    file.write_text(file.read_text().replace(".00}", ".25}"))
+    with pytest.raises(CheckpointError, match="has changed"):
+        in_process.train(Path("runs/numbers/config.yaml"), ["resume=auto", "callbacks=[]"])
 
 
 @pytest.mark.integration

@@ -83,7 +83,8 @@ def test_an_edit_anywhere_in_a_large_file_misses_the_cache(tiny_model_dir: Path,
     pq.write_table(table, file, compression=None, write_statistics=False, row_group_size=1)
     before = open_windows(tiny_model_dir, tmp_path, file, plain_values=plain)
     assert fill_cache(before) > 0 == fill_cache(before)
-    file.write_bytes(file.read_bytes().replace(b"text 0021", b"text 002x"))
+    edited = TEXTS[len(TEXTS) // 5 + 1].encode()
+    file.write_bytes(file.read_bytes().replace(edited, edited.upper()))
     after = open_windows(tiny_model_dir, tmp_path, file, plain_values=plain)
     assert fill_cache(after) > 0
     assert (after.digest_source(0) == before.digest_source(0)) == plain
