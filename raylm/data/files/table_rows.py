@@ -47,8 +47,9 @@ _PADDED_KEYS = (
     "type function",
     "name arguments",
     "name parameters",
+    "bytes path",
 )
-"""Keys by which a struct is recognized as a message, a conversation, a tool or a call."""
+"""Keys by which a struct is recognized as a message, a conversation, a tool, a call or an image."""
 
 KeyPath = tuple[str, ...]
 """A column's name, followed by the keys that lead to a value inside it. Lists are skipped."""
