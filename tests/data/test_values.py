@@ -1,5 +1,6 @@
 """Typed values are trained as their file spells them."""
 
+import io
 import json
 from datetime import datetime
 from decimal import Decimal
@@ -9,6 +10,7 @@ from typing import Any
 import numpy as np
 import pandas as pd
 import pyarrow as pa
+import pyarrow.json
 import pyarrow.parquet as pq
 import pytest
 
@@ -92,6 +94,11 @@ def test_a_data_frame_has_dates_if_pandas_shows_dates() -> None:
     frame = pd.DataFrame({"day": [datetime(2026, 3, 1), None], "at": [datetime(2026, 3, 1), datetime(2026, 3, 1, 9)]})
     rows = list(map(json.loads, encode_object(frame, {}, "/")))
     assert rows == [{"day": "2026-03-01", "at": "2026-03-01T00:00:00"}, {"day": None, "at": "2026-03-01T09:00:00"}]
+
+
+def test_a_date_that_arrow_read_from_json_stays_a_date() -> None:
+    line = '{"answer": {"day": "2026-03-01"}}'
+    assert list(encode_object(pyarrow.json.read_json(io.BytesIO(line.encode())), {}, "/")) == [line]
 
 
 @pytest.mark.parametrize("container", [list, np.array])

@@ -64,7 +64,7 @@ def test_values_of_numpy_and_pandas() -> None:
         (pd.NA, None),
         (pd.NaT, None),
         (np.array(["2026-12-24", "NaT"], dtype="M8[ns]"), ["2026-12-24T00:00:00", None]),
-        ({"when": [pd.Timestamp("2026-12-24")]}, {"when": ["2026-12-24"]}),
+        ({"when": [pd.Timestamp("2026-12-24")]}, {"when": ["2026-12-24T00:00:00"]}),
         (pd.Timestamp("2026-12-24", tz="UTC"), "2026-12-24T00:00:00+00:00"),
         (pd.Timestamp("2026-12-24 00:00:00.5"), "2026-12-24T00:00:00.500000"),
         (pd.Timestamp("2026-12-24 18:00"), "2026-12-24T18:00:00"),
