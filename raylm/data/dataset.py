@@ -234,6 +234,7 @@ def open_dataset(
         expects_images=model is not None and use is not Use.PROMPTS,  # rewards may use any column
         skips_links=rules.skips_links,
         checks_columns=config.check_columns and use is not Use.CORPUS,
+        plain=config.plain_values,
     )
     if rules.column_syntax or len(config.train) + len(config.eval) > 1:
         syntax = rules.column_syntax or f"`{{overrides}}` if all datasets have these columns, or else {_OWN_COLUMNS}"

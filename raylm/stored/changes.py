@@ -39,5 +39,6 @@ CHANGES: list[Change] = [
     Added("inference settings", "encoding", was=None),
     Added("inference settings", "data.*.encoding", was=None),
     Added("settings", "data.check_columns", was=False),
+    Added("settings", "data.plain_values", was=True),
 ]
 """An entry's `kind` is the name of a `Stored` type, or `settings` for training settings wherever they're stored."""

@@ -22,12 +22,11 @@ from raylm.data.detection.resolve import (
     select_sampled_files,
 )
 from raylm.data.files.readers import RENAME_FILE, TEXT_SUFFIXES, RawRow, format_position
-from raylm.data.formats.content import is_frequent
+from raylm.data.formats.content import is_frequent, load_row
 from raylm.data.formats.parse import FORMATS, MayOmit, ParsedRow, detect_format, find_content
 from raylm.data.formats.parse_prompts import detect_prompt_format
 from raylm.data.formats.renaming import Columns, fold_name, get_mapped_columns, rename_columns
 from raylm.data.problems import LayoutProblem, as_utf8
-from raylm.data.schema import load_json
 from raylm.errors import ColumnsError, DataError, join_names
 from raylm.storage.filesystem import format_path, get_suffix
 
@@ -88,13 +87,13 @@ def check_content(file: SourceFile, parse: Parse, kind: str, may_omit: MayOmit |
     for raw in read_sample(file, NUM_CHECKED_ROWS) if file.checked_columns else ():
         if raw.text and (row := _try_parse(parse, raw, file)) and row.ignored_columns:
             with_value.update(row.ignored_columns)
-            for name in find_content(row, load_json(raw.text), may_omit):
+            for name in find_content(row, load_row(raw.text, plain=file.options.plain), may_omit):
                 with_content[name].append(raw)
     unused = [name for name, rows in with_content.items() if is_frequent(len(rows), with_value[name])]
     if not unused:
         return
     first = with_content[unused[0]][0]
-    instance = load_json(first.text or "")
+    instance = load_row(first.text or "", plain=file.options.plain)
     renamed = rename_columns(instance, file.columns, file.aliases)
     format_name = detect_prompt_format(renamed) if may_omit else detect_format(renamed)
     names = join_names(unused)

@@ -141,8 +141,9 @@ class SourceFile:
         """Returns the values that determine the rows of the file, for fingerprints."""
         settings = asdict(replace(self, weight=1.0))
         del settings["column_syntax"], settings["is_sampled"], settings["checked_columns"]
-        if not self.options.encoding:  # stored digests from before this setting must still match
-            del settings["options"]["encoding"]
+        for name in ("encoding", "plain"):  # stored digests from before these options must still match
+            if not settings["options"][name]:
+                del settings["options"][name]
         return settings
 
 
@@ -156,6 +157,7 @@ def list_files(
     expects_images: bool = True,
     skips_links: bool = False,
     checks_columns: bool = True,
+    plain: bool = False,
 ) -> list[SourceFile]:
     """Returns the files of all datasets, in order, with their columns decided.
 
@@ -168,6 +170,7 @@ def list_files(
         expects_images: Whether an unused column that's merely named like images is an error for a vision model.
         skips_links: Whether to leave out linked images that the rows may not need, instead of asking the user.
         checks_columns: As `data.check_columns`.
+        plain: `data.plain_values`.
 
     Raises:
         DataError: For files that are missing, unreadable or listed twice, for a setting that would have no effect, and
@@ -188,7 +191,7 @@ def list_files(
         sampled: dict[Hashable, SourceFile] = {}
         for position, (path, options) in enumerate(selection.parts):
             image = selection.captions.get(path, "") if has_captions else ""
-            file = replace(template, path=path, options=replace(options, image=image))
+            file = replace(template, path=path, options=replace(options, image=image, plain=plain))
             group = _find_sample_group(file, position, accepts_images)
             if group in sampled:
                 file = replace(sampled[group], path=path, options=file.options, is_sampled=False)

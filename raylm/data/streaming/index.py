@@ -230,7 +230,8 @@ class PieceSource:
         if None in sizes:
             return [_IndexTask(group)]
         size = sum(filter(None, sizes))
-        skips_rows = self.config.max_rows or self.config.sample < 1 or files[0].options != ReadOptions()
+        options = replace(files[0].options, plain=False)
+        skips_rows = self.config.max_rows or self.config.sample < 1 or options != ReadOptions()
         if skips_rows or not _is_plain_json_lines(files[0].path):
             return [_IndexTask(group, size / self.config.piece_bytes)]
         piece_bytes = self.config.max_piece_bytes
