@@ -6,6 +6,7 @@ the longest one needs, if the context allows. The choice depends only on the set
 
 import heapq
 import math
+import statistics
 from collections.abc import Sequence
 
 from raylm.config.data import AUTO_SEQ_LEN, DataConfig
@@ -15,6 +16,7 @@ from raylm.data.dataset import FileDataset
 from raylm.data.prompts import PromptOptions, PromptUse
 from raylm.data.templates.resolve import template_thinks
 from raylm.errors import ConfigError
+from raylm.models.rope import get_max_positions
 
 _MIN_PROMPT_TOKENS = 512
 _ROUNDING_TOKENS = 128
@@ -44,7 +46,7 @@ def choose_rollout_lengths(config: TrainConfig, datasets: Sequence[FileDataset],
         return config
 
     max_prompt_tokens = limit * 3 // 4 if is_auto else limit - max_tokens
-    longest = max(_measure_longest_prompt(dataset, data, max_prompt_tokens) for dataset in datasets)
+    longest = max(max(_measure_long_prompts(dataset, data, max_prompt_tokens)) for dataset in datasets)
     needed = _ROUNDING_TOKENS * math.ceil((longest + 1) / _ROUNDING_TOKENS)
     if rollout.is_multi_turn:  # earlier turns become part of the prompt
         needed += AUTO_SEQ_LEN
@@ -58,8 +60,36 @@ def choose_rollout_lengths(config: TrainConfig, datasets: Sequence[FileDataset],
     return config.replace({"rollout.max_tokens": max_tokens})
 
 
-def _measure_longest_prompt(dataset: FileDataset, data: DataConfig, max_tokens: int) -> int:
-    """Returns the longest usable prompt's tokens. Unusable rows are reported later, when the run reads them."""
+def check_reward_context(config: TrainConfig, train: FileDataset) -> None:
+    """Raises ConfigError if a full-length answer to a typical prompt doesn't fit a reward model's context. It's an
+    estimate, in the policy's tokens. Call it after `choose_rollout_lengths`."""
+    from raylm.objectives.load import check_classifier
+    from raylm.objectives.roles import MAX_FORWARD_TOKENS, make_reward_model_use
+
+    data = config.data
+    rollout = config.rollout
+    assert rollout is not None
+    for source in (source for source in rollout.rewards if not source.is_function):
+        context = get_max_positions(check_classifier(make_reward_model_use(source))) or MAX_FORWARD_TOKENS
+        if context >= config.max_seq_len:
+            continue
+        answer_tokens = rollout.completion_tokens
+        prompt_tokens = statistics.median_low(_measure_long_prompts(train, data, config.max_seq_len - answer_tokens))
+        if template_thinks(data.template, train.tokenizer, config.model.path, data.chat_template_kwargs):
+            answer_tokens = min(answer_tokens, AUTO_MAX_TOKENS)  # reward models don't see the thinking
+        if prompt_tokens + answer_tokens <= context:
+            continue
+        problem = (
+            f"{source.path} reads at most {context:,} tokens, but prompts have about {prompt_tokens:,} and answers up "
+            f"to {answer_tokens:,}, so it would score only the end of long rollouts."
+        )
+        shorter = f", or set rollout.max_tokens={context - prompt_tokens}" if prompt_tokens < context else ""
+        anyway = f"To train anyway, set max_seq_len={config.max_seq_len}."
+        raise ConfigError("rollout.rewards", problem, f"Use a reward model with a longer context{shorter}. {anyway}")
+
+
+def _measure_long_prompts(dataset: FileDataset, data: DataConfig, max_tokens: int) -> list[int]:
+    """Returns the longest usable prompts' lengths, or [0]. Unusable rows are reported when the run reads them."""
     dataset = dataset.copy_with(config=data, prompts=PromptOptions(max_tokens, PromptUse(has_rewards=True)))
     rows = heapq.nlargest(_NUM_MEASURED_ROWS, dataset.read_searched_rows(), lambda pair: len(pair[1].text or ""))
-    return max(dataset.tokenize(rows)["length"].to_pylist(), default=0)
+    return dataset.tokenize(rows)["length"].to_pylist() or [0]

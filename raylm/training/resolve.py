@@ -234,10 +234,12 @@ def resolve_with_tokenizer(resolved: ResolvedRun) -> ResolvedRun:
     if resolved.has_auto_length and not config.objective.is_online:
         config = _fit_long_rows(config, train, validation)
     if config.rollout:
-        from raylm.rollouts.lengths import choose_rollout_lengths
+        from raylm.rollouts.lengths import check_reward_context, choose_rollout_lengths
 
         datasets = [train, validation] if config.objective.is_online else [validation]
         config = choose_rollout_lengths(config, datasets, context=find_context(config))
+        if resolved.has_auto_length and config.objective.is_online:
+            check_reward_context(config, train)
     if config.objective.teacher:
         check_teacher(config, tokenizer)
     tokenizer, _ = prepare_export_tokenizer(config, tokenizer)

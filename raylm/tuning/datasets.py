@@ -80,7 +80,7 @@ class SweepData:
             data = self._reuse(config)
             if data is None:
                 with watch_run(scratch / key):
-                    data = prepare_data(resolved, scratch / key, scratch, always_on_ray=always_on_ray)
+                    data = prepare_data(resolved, scratch / key, scratch, always_on_ray=always_on_ray, is_trial=True)
             if config.training.global_batch_size == "auto" and not batch_size:
                 self.batch_size = min(data.steps.batch_size, self.batch_size or data.steps.batch_size)
             if varies_batch_size and config.training.num_epochs == "auto":
@@ -111,7 +111,8 @@ class SweepData:
         if data := self._reuse(config):
             shutil.copytree(self._scratch / key, folder, ignore=shutil.ignore_patterns(EVENTS_FILE), dirs_exist_ok=True)
         else:
-            data = prepare_data(replace(resolved, config=config), folder, scratch, always_on_ray=self._always_on_ray)
+            resolved = replace(resolved, config=config)
+            data = prepare_data(resolved, folder, scratch, always_on_ray=self._always_on_ray, is_trial=True)
         self._check_rows(settings, config, data)
         return data
 

@@ -19,6 +19,7 @@ from raylm.errors import DataError, last_line
 from raylm.runs.attempts import read_attempts
 from raylm.runs.checkpoints.layout import find_newest_step
 from raylm.runs.control import STOP_FILE
+from raylm.runs.events import read_events
 from raylm.runs.run_dir import RunDir
 from raylm.runs.storage import upload_history
 from raylm.runs.trackers.uploader import Uploader, join_uploaders, start_uploaders
@@ -75,6 +76,7 @@ class TrialRecorder(JsonLoggerCallback):
         self._running: dict[int, RunProgress] = {}
         self._uploaders: dict[int, list[Uploader]] = {}
         self._pruned: set[int] = set()
+        self._precision: str | None = None
         self._reasons: dict[TuneTrial, str] = {}
         self._saved_steps: dict[TuneTrial, int] = {}
         for name, digest in fingerprint.items():
@@ -292,10 +294,20 @@ class TrialRecorder(JsonLoggerCallback):
         self._num_failures = 0 if stored.reports else self._num_failures + 1
         for uploader in self._uploaders.get(stored.number, ()):
             uploader.end(stored.state if stored.has_ended else "stopped")
+        self._log_precision(stored.number)
         best = stored.find_best_report(self.configs.metric, self.configs.config.mode)
         score = f", best {self.configs.metric} {best.value:.4g} at step {best.step}" if best else ""
         logger.info("trial %d %s%s%s", stored.number, stored.state, score, stored.reason and f": {stored.reason}")
         self._pruned |= prune_trials(self.configs, [self.trials[key] for key in self.trials.keys() - self._pruned])
+
+    def _log_precision(self, number: int) -> None:
+        """Logs a trial's precision unless it's the previous trial's. Only the workers know what `auto` means."""
+        precisions = [
+            event["precision"] for event in read_events(self.configs.trial_dir(number)) if "precision" in event
+        ]
+        if precisions and precisions[-1] != self._precision:
+            self._precision = precisions[-1]
+            logger.info("trial %d trained in %s", number, self._precision)
 
 
 def is_repeated(trial: TuneTrial, result: TuneResult) -> bool:

@@ -1,9 +1,11 @@
 """What `auto` chooses for an online run's lengths and schedule."""
 
 import json
+import re
 from pathlib import Path
 
 import pytest
+from transformers import AutoModelForSequenceClassification
 
 from raylm.config.load import load_config
 from raylm.config.sweep import SweepConfig
@@ -54,6 +56,19 @@ def test_a_long_prompt_gets_room_and_a_resumed_run_keeps_its_lengths(tmp_path: P
     assert max_seq_len > 5000 + max_tokens
     earlier = check_run(load(tmp_path / "model", "max_tokens=100")).config
     assert choose_lengths(make_attempt(earlier).keep_choices(config)) == (100, 612)
+
+
+def test_a_reward_model_must_fit_typical_rollouts_and_the_advice_works(tmp_path: Path) -> None:
+    model = build_tiny_model(tmp_path / "model", max_position_embeddings=32768)
+    reward = build_tiny_model(tmp_path / "reward", max_position_embeddings=48)
+    AutoModelForSequenceClassification.from_pretrained(reward, num_labels=1).save_pretrained(reward)
+    rewards = f"rewards={reward}"
+    with pytest.raises(ConfigError, match=r"reads at most 48 tokens, .* answers up to 1,024") as refusal:
+        check_run(load(model, rewards))
+    shorter, anyway = re.findall(r"set (\S+=\d+)", refusal.value.remedy)
+    assert choose_lengths(load(model, rewards, shorter))[0] < 48
+    assert choose_lengths(load(model, rewards, anyway)) == (1024, 1536)
+    assert choose_lengths(load(model, rewards, "max_tokens=8", last_prompt="who " * 100))[0] == 8  # one long prompt
 
 
 def test_a_thinking_model_gets_longer_completions_unless_thinking_is_off(tmp_path: Path) -> None:

@@ -147,3 +147,11 @@ def test_a_trial_fails_if_the_run_that_it_starts_from_was_exported_again(
     with pytest.raises(ConfigError) as raised:
         start_trial()
     assert raised.value.where == "model.path"
+
+
+@pytest.mark.parametrize("interval", [2, None])
+def test_the_training_rows_cannot_rank_trials(interval: int | None, sweep: dict[str, Any], tmp_path: Path) -> None:
+    settings = {"data.allow_eval_overlap": False, "training.eval_interval_steps": interval}
+    sweep["base"] |= {**settings, "data.eval": sweep["base"]["data.train"]}
+    with pytest.raises(DataError, match="memorized them best"):
+        SweepData(load_sweep(sweep, {}).check(), tmp_path)

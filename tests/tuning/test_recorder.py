@@ -1,6 +1,7 @@
 """What a sweep stores when Ray Tune calls it, and how it keeps to its budget."""
 
 import json
+import logging
 from pathlib import Path
 from types import ModuleType
 from typing import Any
@@ -17,6 +18,7 @@ from raylm.runs.control import STOP_FILE
 from raylm.runs.events import (
     Phase,
     PhaseStart,
+    TrainingStart,
     append_event,
 )
 from raylm.runs.run_dir import RunDir
@@ -84,6 +86,19 @@ def test_a_sweep_is_not_resumed_on_other_rows(
     write_dataset(PAIRS[:7], f"{changed}.json")
     with pytest.raises(DataError, match=f"{name}.* has changed since the earlier trials"):
         make_recorder(configs, fingerprint())
+
+
+def test_a_sweep_shows_the_precision_that_its_trials_used(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level(logging.INFO, "raylm")
+    recorder = make_recorder(make_trial_configs(tmp_path))
+    for number, precision in enumerate(["fp32", "fp32", "bf16"]):
+        recorder.add_trial(number, {})
+        trial = start(recorder, number)
+        event = TrainingStart(Phase.TRAINING, "", 0, 4, precision=precision, workers=1)
+        append_event(recorder.configs.trial_dir(number), event)
+        recorder.on_trial_complete(0, [trial], trial)
+    shown = [message for message in caplog.messages if "trained in" in message]
+    assert shown == ["trial 0 trained in fp32", "trial 2 trained in bf16"]
 
 
 def test_a_sweep_without_a_number_of_trials_gives_up_after_eight_failures(tmp_path: Path) -> None:

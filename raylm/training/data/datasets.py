@@ -151,7 +151,13 @@ class PreparedData:
 
 
 def prepare_data(
-    resolved: ResolvedRun, folder: Path, scratch: Path, *, run: RunDir | None = None, always_on_ray: bool = False
+    resolved: ResolvedRun,
+    folder: Path,
+    scratch: Path,
+    *,
+    run: RunDir | None = None,
+    always_on_ray: bool = False,
+    is_trial: bool = False,
 ) -> PreparedData:
     """Tokenizes the data that a run needs to start, with Ray Data (data/streaming/pipeline.py).
 
@@ -160,6 +166,7 @@ def prepare_data(
         scratch: A folder for copies of uncached rows. It must exist until the run ends.
         run: The run directory, which may have an earlier attempt's window counts.
         always_on_ray: Whether Ray Data tokenizes the training rows even if there are few.
+        is_trial: Whether a sweep ranks the run by `checkpoint.metric`.
 
     Raises:
         DataError: The data can't be read or used.
@@ -195,7 +202,7 @@ def prepare_data(
         held_out, eval_table = select_held_out(window, data_config.eval_ratio, later_windows, sample=sample)
     elif resolved.eval_files:
         eval_table, eval_report = _read_evaluation(resolved, folder)
-        held_out = select_validation_rows(config, eval_table, window)
+        held_out = select_validation_rows(config, eval_table, window, is_trial=is_trial)
         if held_out and (copies := held_out.find(window)).any():
             overlap = compute_key(np.unique(window.prompts[copies]).tolist())
     table, report = select_training_rows(config, window, report, held_out)

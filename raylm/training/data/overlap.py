@@ -56,7 +56,9 @@ class ValidationRows:
         return np.isin(table.rows, np.concatenate(rows))
 
 
-def select_validation_rows(config: TrainConfig, evaluation: TokenTable, window: TokenTable) -> ValidationRows | None:
+def select_validation_rows(
+    config: TrainConfig, evaluation: TokenTable, window: TokenTable, *, is_trial: bool
+) -> ValidationRows | None:
     """Returns the rows that no window may train on, or None with `data.allow_eval_overlap`.
 
     A validation set that repeats most of the training rows is only monitored, since little would be left without them.
@@ -77,7 +79,7 @@ def select_validation_rows(config: TrainConfig, evaluation: TokenTable, window: 
             continue
         where = f"data.eval: {format_path(source.path)}"
         problem = f"repeats {num_copies:,} of {num_rows:,} training {'prompts' if by_prompt else 'rows'}"
-        if _chooses_model(config, number):
+        if _chooses_model(config, number, is_trial=is_trial):
             raise DataError(
                 where,
                 f"{problem}, so {config.checkpoint.metric} would pick the model that memorized them best.",
@@ -89,12 +91,12 @@ def select_validation_rows(config: TrainConfig, evaluation: TokenTable, window: 
     return ValidationRows.from_table(evaluation.take(is_kept_out), by_prompt=by_prompt)
 
 
-def _chooses_model(config: TrainConfig, number: int) -> bool:
-    """Returns whether the scores on `data.eval[number]` decide which model the run ends with."""
+def _chooses_model(config: TrainConfig, number: int, *, is_trial: bool) -> bool:
+    """Returns whether the scores on `data.eval[number]` decide which model the run or its sweep ends with."""
     metric = config.checkpoint.metric
     other_losses = [f"eval/{name}/loss" for index, name in enumerate(config.data.eval_names) if index != number]
     is_scored = metric.startswith("eval/") and not TASK_SCORE.fullmatch(metric) and metric not in other_losses
-    return is_scored and bool(config.exports_best or config.training.early_stopping_patience)
+    return is_scored and bool(is_trial or config.exports_best or config.training.early_stopping_patience)
 
 
 def _flatten(lists: pa.ChunkedArray) -> np.ndarray:
