@@ -10,8 +10,11 @@ from pathlib import Path
 import numpy as np
 import torch
 
+from raylm.config.inference import InferenceConfig
+from raylm.config.shared import ModelConfig
 from raylm.config.train import TrainConfig
 from raylm.data.tokenization.table import TokenTable
+from raylm.engines import precision as inference_precision
 from raylm.models.experts.routers import ExpertChoices
 from raylm.models.files.download import fetch_adapter
 from raylm.models.files.export_record import find_model_record
@@ -35,12 +38,14 @@ class UnfitPrecision(Exception):
 
 def find_unfit_precisions(strategy: Strategy, config: TrainConfig, table: TokenTable) -> tuple[str, ...] | None:
     """Returns the precisions that spoil a placed model on the first training rows, unless its record or the cache has
-    them. A reward model predicts no tokens, so only its record can tell. All ranks must call it."""
+    them. All ranks must call it."""
     module = strategy.module
     model = unwrap_model(module.model)
     recorded = find_model_record(config.model).unfit_precisions
-    if recorded is not None or config.objective.spec.scores or not len(table.lengths):
+    if recorded is not None or not len(table.lengths):
         return recorded
+    if config.objective.spec.scores:
+        return strategy.broadcast(_measure_base(config.model) if strategy.rank == 0 else None)
     tokens = table.views.ids[: table.views.offsets[min(NUM_TOKENS, len(table.lengths))]]
     tokens = tokens[tokens != getattr(model.config, "image_token_id", None)]  # the text, without its images
     tokens = tokens[: min(NUM_TOKENS, config.max_seq_len)]
@@ -75,6 +80,12 @@ def check_precision(job: WorkerJob, precision: str, unfit: tuple[str, ...] | Non
     if rank == 0:
         message = "%s is too coarse for %s, so it may train badly. A new run with precision=auto avoids it."
         logger.warning(message, precision, job.config.model.path)
+
+
+def _measure_base(model: ModelConfig) -> tuple[str, ...] | None:
+    """A reward model predicts no tokens, so the language model that it starts from is judged as for CPU inference."""
+    base = InferenceConfig(model=model.path, revision=model.revision, trust_remote_code=model.trust_remote_code)
+    return inference_precision.find_unfit_precisions(base, may_measure=True) or None
 
 
 def _make_key(config: TrainConfig, tokens: np.ndarray) -> str:

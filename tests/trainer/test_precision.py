@@ -24,6 +24,7 @@ from raylm.serving.engine_args import build_vllm_argv
 from raylm.trainer.job import WorkerJob
 from raylm.training.data.steps import choose_steps
 from raylm.training.planning.layout import plan_wider_precision
+from tests.data.support import write_rows
 from tests.support.conversations import PAIRS, WriteDataset
 from tests.support.in_process import train
 from tests.support.machines import MODELS, RTX_4090, describe_machines, describe_run, describe_workload
@@ -90,6 +91,17 @@ def test_auto_trains_and_evaluates_a_sensitive_model_as_fp32_does(
     assert "runs in bf16" not in caplog.text  # neither does the base
     raylm.evaluate(None, [f"model={tmp_path / 'auto'}", f"data={validation}", "metrics=[loss]", "dtype=bfloat16"])
     assert "bfloat16 is too coarse" in caplog.text
+
+
+def test_a_reward_model_avoids_what_spoils_its_base(
+    sensitive: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    pretend_bf16(monkeypatch)
+    pairs = [{"prompt": f"q{number}", "chosen": "yes", "rejected": "no"} for number in range(8)]
+    settings = [f"data.train={write_rows(tmp_path / 'pairs.jsonl', pairs)}", "objective.name=reward", "max_steps=1"]
+    train(make_config(sensitive, tmp_path / "run", *settings, "precision=auto", "export.enabled=true"))
+    assert list_precisions(tmp_path / "run") == ["fp32"]
+    assert find_record(tmp_path / "run/export").unfit_precisions == ("bf16",)
 
 
 def test_a_resumed_run_keeps_its_precision_where_it_can(
