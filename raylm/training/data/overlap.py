@@ -57,7 +57,7 @@ class ValidationRows:
 
 
 def select_validation_rows(
-    config: TrainConfig, evaluation: TokenTable, window: TokenTable, *, is_trial: bool
+    config: TrainConfig, evaluation: TokenTable, window: TokenTable, *, is_trial: bool = False
 ) -> ValidationRows | None:
     """Returns the rows that no window may train on, or None with `data.allow_eval_overlap`.
 
