@@ -18,8 +18,8 @@ from raylm.data.dataset import FileDataset, Use, open_dataset
 from raylm.data.detection.resolve import SourceFile, list_files
 from raylm.data.detection.rows import FileRow
 from raylm.data.files.readers import RawRow
+from raylm.data.formats.content import load_row
 from raylm.data.prompts import PromptOptions
-from raylm.data.schema import load_json
 from raylm.data.streaming.index import PieceSource
 from raylm.data.streaming.window_reader import WindowedDataset, WindowReader, split_into_windows
 from raylm.data.streaming.windows import PieceSlice
@@ -168,8 +168,8 @@ BUG_ROW = {"prompt": "bug", "completion": "a"}
 def break_parser(monkeypatch: pytest.MonkeyPatch) -> None:
     """Makes this process raise an unexpected exception when it parses BUG_ROW."""
 
-    def load_with_bug(text: str) -> Any:
-        row = load_json(text)
+    def load_with_bug(text: str, *, plain: bool) -> Any:
+        row = load_row(text, plain=plain)
         return row.missing if row == BUG_ROW else row
 
-    monkeypatch.setattr("raylm.data.detection.rows.load_json", load_with_bug)
+    monkeypatch.setattr("raylm.data.detection.rows.load_row", load_with_bug)

@@ -53,7 +53,7 @@ _MAX_FILES = 32
 _HEADS = ("lm_head.weight", "embed_out.weight", "output.weight")
 _EMBEDDINGS = ("embed_tokens.weight", "wte.weight", "word_embeddings.weight", "embeddings.weight", "embed_in.weight")
 """Suffixes of the tensor names in weight files, which can differ from the module names."""
-_OPT_OUT = "To train anyway, set data.ensure_end_token=false."
+_OPT_OUT = "To train anyway, set ensure_end_token=false."
 
 
 def resolve_end_token(config: TrainConfig, dataset: FileDataset) -> TrainConfig:

@@ -86,9 +86,9 @@ def test_the_mapping_suits_the_values_and_the_objective(
 
 @pytest.mark.parametrize("name", ["Our text", "it's", "x, y", "x: y", "#1", "[x]", "null", "1.50", "yes", "问", "{0}"])
 def test_any_name_survives_the_shell_and_yaml(name: str, train: Any, tmp_path: Path) -> None:
-    path = write(tmp_path / "a.csv", [{"x": CONTEXT, name: QUESTION, f"{name}!": ANSWER}])
+    path = write(tmp_path / "a.csv", [{"x": CONTEXT, name: QUESTION, f"{name}2": ANSWER}])
     advice = follow(lambda *advice: train(f"data={path}", *advice))
-    assert train(f"data={path}", *advice).train_files[0].columns == {"prompt": ("x", name), "response": f"{name}!"}
+    assert train(f"data={path}", *advice).train_files[0].columns == {"prompt": ("x", name), "response": f"{name}2"}
 
 
 @pytest.mark.parametrize(

@@ -5,12 +5,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from raylm.data.tokenization.lengths import fit_length
 from tokenizers import Tokenizer, normalizers, trainers
 from tokenizers.models import BPE
 from transformers import PreTrainedTokenizerFast
 
 from raylm.data.formats.segments import Segment, count_chars
+from raylm.data.lengths import fit_length
 from raylm.data.templates.jinja import JinjaRenderer
 from raylm.data.tokenization import encoder, long_rows
 from raylm.data.tokenization.encoder import Encoder
