@@ -181,6 +181,9 @@ class EvaluateConfig(BatchSamplingConfig, InferenceConfig):
     if their models haven't changed since."""
     role_map: dict[str, str] = {}
     """Maps role names in the data to system, user, assistant or tool."""
+    plain_values: bool = False
+    """Read the values in `data` without their presentation; see `data.plain_values`. A run's own validation set is
+    read as it was in training."""
     loss_on: Literal["assistant", "last_assistant", "all"] = "assistant"
     """Which tokens count toward a conversation's loss; see `data.loss_on`."""
     allow_special_tokens: bool = False

@@ -13,8 +13,8 @@ from pydantic import JsonValue
 
 from raylm.config.objective import PROMPTS
 from raylm.data.column_names import COMPLETION_PARTS, CONTEXT, PROMPT_PARTS, SYSTEM, read_name
-from raylm.data.detection.advice import check_content, check_layout
-from raylm.data.detection.resolve import SourceFile, select_sampled_files
+from raylm.data.detection.advice import check_parsed_columns
+from raylm.data.detection.resolve import SourceFile
 from raylm.data.detection.rows import parse_text
 from raylm.data.files.readers import LINES, RawRow
 from raylm.data.formats.content import MEDIA_WORDS, format_completion, is_messages, load_row, parse_container
@@ -40,7 +40,7 @@ from raylm.data.formats.renaming import (
     rename_columns,
 )
 from raylm.data.problems import LayoutProblem, RowProblem
-from raylm.data.schema import Message, Tool, format_as_text, load_json, starts_with_markup
+from raylm.data.schema import Message, Tool, UnusableText, format_as_text, starts_with_markup
 from raylm.data.templates.resolve import AUTO, PLAIN
 from raylm.errors import DataError
 
@@ -143,12 +143,16 @@ class PromptParser:
 
     def load(self, text: str) -> dict[str, Any]:
         """Loads a row from JSON and applies `columns`, but no aliases. See `as_row_problem` for errors."""
-        return rename_columns(load_row(text, plain=bool(self.file and self.file.options.plain)), self.columns)
+        return rename_columns(self.load_original(text), self.columns)
+
+    def load_original(self, text: str) -> Any:
+        """Loads a row from JSON, without applying `columns`."""
+        return load_row(text, plain=bool(self.file and self.file.options.plain))
 
     def load_mapped(self, text: str) -> dict[str, Any]:
         """Returns the columns that `load` renames, under their own names."""
         mapped = get_mapped_columns(self.columns)
-        original = load_json(text) if mapped else {}
+        original = self.load_original(text) if mapped else {}
         return {name: value for name, value in original.items() if name in mapped}
 
     def parse(self, row: Mapping[str, Any], declared_format: str = "") -> ParsedRow:
@@ -189,6 +193,9 @@ class PromptParser:
         """
         turns = "all" if has_turns(row, self._resolve_format(declared_format)) else self.turns
         parsed = self.parse(row, declared_format)
+        for name, cell in row.items():  # parsing has checked only the prompt and its answer
+            if isinstance(cell, UnusableText) and (name in ("reference", *self.columns) or self.use.uses(name)):
+                raise RowProblem(cell.problem)
         prompt = DatasetPrompt(get_row_id(row), reference=row.get("reference"), ignored_columns=parsed.ignored_columns)
         expected = _get_separate_completion(parsed)
         wants_chat = self.template != AUTO or bool(self.system) or self._resolve_format(declared_format) == LINES
@@ -256,10 +263,8 @@ def check_prompt_columns(files: Sequence[SourceFile], role_map: Mapping[str, str
         is_complete = use.has_rewards and rename_columns(row, {}, file.aliases).get("prompt") is not None
         return replace(parsed, ignored_columns=()) if is_complete else parsed
 
-    check_layout(files, parse, PROMPTS)
     hint = "If only a reward function needs a column, name it as an argument." if use.has_kwargs else ""
-    for file in select_sampled_files(files):
-        check_content(file, parse, PROMPTS, use.may_omit, hint)
+    check_parsed_columns(files, parse, PROMPTS, use.may_omit, hint)
 
 
 def parse_chat_messages(messages: Sequence[Mapping[str, Any]]) -> list[Message]:

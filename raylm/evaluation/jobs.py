@@ -121,7 +121,7 @@ class Job:
         if self.task:
             return compute_key(self.digests, config.tokenizer, self.task.chat, self.task.per_character)
         formats = [(self.files[row.file].format, row.raw.format) for row in self.source_rows]
-        settings = {"tokenizer", "role_map", "loss_on", "allow_special_tokens"}
+        settings = {"tokenizer", "role_map", "plain_values", "loss_on", "allow_special_tokens"}
         sampled = [row.number for row in self.rows if row.is_sampled]
         return compute_key(self.digests, formats, sampled, config.model_dump(include=settings))
 
@@ -343,7 +343,8 @@ def _read_first_row(config: EvaluateConfig, files: Sequence[SourceFile], *, is_n
 
 
 def _as_dataset(config: EvaluateConfig, files: Sequence[SourceFile]) -> FileDataset:
-    return FileDataset(tuple(files), DataConfig(train=config.data, role_map=config.role_map))
+    data_config = DataConfig(train=config.data, role_map=config.role_map, plain_values=config.plain_values)
+    return FileDataset(tuple(files), data_config)
 
 
 def _read_questions(

@@ -108,7 +108,8 @@ def add_exported_system(config: EvaluateConfig, tokenizer_folder: str | None) ->
 
 
 def _add_row_settings(config: EvaluateConfig, run: TrainConfig) -> EvaluateConfig:
-    defaults = run.data.model_dump(include={"template", "loss_on", *INHERITED_SETTINGS} - config.model_fields_set)
+    names = {"template", "loss_on", "plain_values", *INHERITED_SETTINGS}
+    defaults = run.data.model_dump(include=names - config.model_fields_set)
     variables = run.data.template_options | config.chat_template_kwargs
     return config.replace({**defaults, "chat_template_kwargs": variables})
 

@@ -21,7 +21,7 @@ from raylm.data.formats.images import PLACEHOLDER, describe_image, inspect_image
 from raylm.data.formats.reasoning import split_reasoning
 from raylm.data.problems import RowProblem, as_row_problem, list_bad_rows
 from raylm.data.prompts import NO_REWARDS, PromptParser, PromptUse, format_answer, serialize_reward_arguments
-from raylm.data.schema import IMAGE_MARK, Message, load_json, starts_with_markup, strip_markup_ends
+from raylm.data.schema import IMAGE_MARK, Message, UnusableText, load_json, starts_with_markup, strip_markup_ends
 from raylm.errors import ConfigError, DataError, first_line, join_names, suggest_name
 from raylm.inference.backends.protocol import add_system_prompt
 from raylm.storage.filesystem import format_path, get_scheme, get_suffix
@@ -330,7 +330,7 @@ class _QuestionRenderer:
     """Converts rows to questions with the templates of a task."""
 
     def __init__(self, name: str, task: TaskConfig) -> None:
-        from jinja2 import StrictUndefined, TemplateError
+        from jinja2 import StrictUndefined, TemplateError, meta
         from jinja2.sandbox import ImmutableSandboxedEnvironment
 
         environment = ImmutableSandboxedEnvironment(undefined=StrictUndefined, keep_trailing_newline=True)
@@ -344,8 +344,14 @@ class _QuestionRenderer:
             self._answer: Callable[..., Any] = environment.compile_expression(task.answer, undefined_to_none=False)
         except TemplateError as error:
             raise ConfigError(f"task {name}", f"has an invalid template: {error}.") from None
+        sources = (task.prompt, task.completion, f"{{{{ {task.answer} }}}}", f"{{{{ {task.choices} }}}}")
+        self._used_names = set().union(*(meta.find_undeclared_variables(environment.parse(text)) for text in sources))
+        self._has_rewards = bool(task.rewards)
 
     def __call__(self, index: int, row: dict[str, Any]) -> Question:
+        for name, cell in row.items():
+            if isinstance(cell, UnusableText) and (self._has_rewards or name in self._used_names):
+                raise ValueError(cell.problem)
         question = self._render(index, row)
         if not 0 <= question.expected < len(question.choices):
             raise ValueError(f"answer {question.expected} is not one of {len(question.choices)} choices")

@@ -160,7 +160,7 @@ class BatchGenerator:
             is_bug = problem.reason == DropReason.INTERNAL_ERROR
             row.error = Refusal("internal_error" if is_bug else "malformed", str(problem))
             return row
-        row.columns = parser.select_other_columns(json.loads(raw.text), loaded, row.prompt)
+        row.columns = parser.select_other_columns(parser.load_original(raw.text), loaded, row.prompt)
         if row.prompt.completion_positions:
             row.history = list(row.prompt.messages[: row.prompt.completion_positions[0]])
         return row

@@ -23,15 +23,17 @@ from raylm.config.objective import SUPERVISED
 from raylm.config.score import ScoreConfig
 from raylm.config.shared import ModelConfig
 from raylm.data.dataset import Use, open_dataset
-from raylm.data.detection.advice import check_content, check_layout
-from raylm.data.detection.resolve import SourceFile, check_files_exist, select_sampled_files
+from raylm.data.detection.advice import check_parsed_columns
+from raylm.data.detection.resolve import SourceFile, check_files_exist
 from raylm.data.detection.rows import parse_text
 from raylm.data.files.readers import RawRow
+from raylm.data.formats.content import load_row, parse_container
 from raylm.data.formats.parse import ParsedRow
 from raylm.data.formats.reasoning import get_final_answer
+from raylm.data.formats.renaming import rename_columns
 from raylm.data.problems import RowProblem, as_row_problem
 from raylm.data.prompts import parse_completions
-from raylm.data.schema import build_conversation, load_json, parse_messages
+from raylm.data.schema import build_conversation, format_as_text, load_json, parse_messages
 from raylm.errors import ModelError
 from raylm.inference.answers import ResultBatch
 from raylm.inference.batches import (
@@ -140,16 +142,10 @@ def _check_columns(files: Sequence[SourceFile], role_map: Mapping[str, str]) -> 
     """Raises DataError if the columns match no format or leave content unused."""
 
     def parse(raw: RawRow, file: SourceFile) -> ParsedRow:
-        row = load_json(raw.text or "")
-        answered = _parse_generated_row(row)
-        if not answered:
-            return parse_text(raw.text or "", raw.format, file, role_map)
-        is_generated = "completion" in row or "completions" in row  # raylm generate has checked its other columns
-        return replace(answered[0], ignored_columns=() if is_generated else tuple(row.keys() - _ANSWERED_COLUMNS))
+        answered = _parse_answered_row(raw, file)
+        return answered[0] if answered else parse_text(raw.text or "", raw.format, file, role_map)
 
-    check_layout(files, parse, SUPERVISED)
-    for file in select_sampled_files(files):
-        check_content(file, parse, SUPERVISED)
+    check_parsed_columns(files, parse, SUPERVISED)
 
 
 def _score_all(config: ScoreConfig, use: "ModelUse", files: Sequence[SourceFile], result_log: ResultLog) -> None:
@@ -280,7 +276,21 @@ class ScoreStage:
 
 
 def _parse_row(raw: RawRow, file: SourceFile, role_map: Mapping[str, str]) -> list[ParsedRow]:
-    return _parse_generated_row(load_json(raw.text or "")) or parse_completions(raw, file, role_map)
+    return _parse_answered_row(raw, file) or parse_completions(raw, file, role_map)
+
+
+def _parse_answered_row(raw: RawRow, file: SourceFile) -> list[ParsedRow]:
+    """Like `_parse_generated_row`, but a dataset with answers next to its prompts gets its `columns` and checks."""
+    row = load_row(raw.text or "", plain=file.options.plain)
+    if not isinstance(row, dict) or not {"messages", "prompt"} & row.keys():
+        return []
+    if "completion" in row or "completions" in row:  # raylm generate has checked its other columns
+        return _parse_generated_row(row)
+    ignored = tuple(row.keys() - _ANSWERED_COLUMNS)
+    chats = [replace(chat, ignored_columns=ignored) for chat in _parse_generated_row(rename_columns(row, file.columns))]
+    if chats:
+        file.check_late_content(chats[0], row)
+    return chats
 
 
 def _list_completions(row: dict[str, Any]) -> list[dict[str, Any]]:
@@ -293,10 +303,11 @@ def _list_completions(row: dict[str, Any]) -> list[dict[str, Any]]:
     completions = row.get("completions")
     if isinstance(completions, list) and all(isinstance(item, dict) and "completion" in item for item in completions):
         return completions
-    answers = [row] if "answer" in row else row.get("answers", ())
+    answers = [row] if "answer" in row else parse_container(row.get("answers") or [])
+    listed = answers if isinstance(answers, list) else [answers]
+    lines = [answer if isinstance(answer, dict) else {"answer": answer} for answer in listed]
     return [
-        {**answer, "completion": answer.get("answer")} if isinstance(answer, dict) else {"completion": answer}
-        for answer in answers
+        {**line, "completion": None if line.get("answer") is None else format_as_text(line["answer"])} for line in lines
     ]
 
 

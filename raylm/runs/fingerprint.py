@@ -18,7 +18,8 @@ from raylm.config.base import flatten
 from raylm.config.rollout import RewardConfig
 from raylm.config.train import TrainConfig
 from raylm.config.trainer import LoraConfig
-from raylm.data.detection.resolve import SourceFile, fingerprint_rows
+from raylm.data.detection.resolve import SourceFile
+from raylm.data.files.listing import fingerprint_file
 from raylm.models.files.download import fetch_adapter, fetch_model, read_model_version
 from raylm.models.files.folder import digest_file, list_code_files, list_model_files, locate_model, read_json
 from raylm.models.files.generation_config import GENERATION_FILE
@@ -85,7 +86,7 @@ def fingerprint_content(content: Model | Code | File | SourceFile) -> str:
         return _fingerprint_code(content.names)
     if isinstance(content, File):
         return digest_file(Path(content.path).expanduser())
-    return fingerprint_rows(content)
+    return fingerprint_file(content.path)
 
 
 def fingerprint_template(setting: str) -> str | None:

@@ -22,7 +22,7 @@ from raylm.data.detection.resolve import (
     select_sampled_files,
 )
 from raylm.data.files.readers import RENAME_FILE, TEXT_SUFFIXES, RawRow, format_position
-from raylm.data.formats.content import is_frequent, load_row
+from raylm.data.formats.content import is_filled, is_frequent, load_row
 from raylm.data.formats.parse import FORMATS, MayOmit, ParsedRow, detect_format, find_content
 from raylm.data.formats.parse_prompts import detect_prompt_format
 from raylm.data.formats.renaming import Columns, fold_name, get_mapped_columns, rename_columns
@@ -41,6 +41,15 @@ _KEYS = {
 }
 _PLAIN_NAME = re.compile(r"(?!(?i:null)$)\w[\w .-]*")
 """A name that YAML reads as it's written."""
+
+
+def check_parsed_columns(
+    files: Sequence[SourceFile], parse: Parse, kind: str, may_omit: MayOmit | None = None, hint: str = ""
+) -> None:
+    """Runs `check_layout`, and then `check_content` on each sampled file."""
+    check_layout(files, parse, kind)
+    for file in select_sampled_files(files):
+        check_content(file, parse, kind, may_omit, hint)
 
 
 def check_layout(files: Sequence[SourceFile], parse: Parse, kind: str) -> None:
@@ -86,8 +95,9 @@ def check_content(file: SourceFile, parse: Parse, kind: str, may_omit: MayOmit |
     with_content = defaultdict[str, list[RawRow]](list)
     for raw in read_sample(file, NUM_CHECKED_ROWS) if file.checked_columns else ():
         if raw.text and (row := _try_parse(parse, raw, file)) and row.ignored_columns:
-            with_value.update(row.ignored_columns)
-            for name in find_content(row, load_row(raw.text, plain=file.options.plain), may_omit):
+            instance = load_row(raw.text, plain=file.options.plain)
+            with_value.update(name for name in row.ignored_columns if is_filled(name, instance.get(name)))
+            for name in find_content(row, instance, may_omit):
                 with_content[name].append(raw)
     unused = [name for name, rows in with_content.items() if is_frequent(len(rows), with_value[name])]
     if not unused:

@@ -34,7 +34,7 @@ from raylm.data.files.listing import IMAGE_SUFFIX, check_readable, fingerprint_f
 from raylm.data.files.readers import LINES, READERS, SHEET_SUFFIXES, TEXT_SUFFIXES, RawRow, ReadOptions, read_rows
 from raylm.data.files.selection import select_files
 from raylm.data.files.spreadsheets import looks_like_table
-from raylm.data.formats.content import has_value
+from raylm.data.formats.content import is_filled
 from raylm.data.formats.images import (
     IGNORE_IMAGES,
     IMAGE_VALUES,
@@ -91,7 +91,7 @@ class SourceFile:
         aliases: The columns that `decide_columns` has mapped.
         image_folder: Its `image_folder` setting, made absolute and ending with a slash, or empty.
         is_sampled: Whether its columns were decided from its own rows, rather than from a similar file's.
-        checked_columns: The columns with a value in the first NUM_CHECKED_ROWS rows, which advice.py judges.
+        checked_columns: The columns that are filled in the first NUM_CHECKED_ROWS rows, which advice.py judges.
             None if any column may be left unused.
     """
 
@@ -267,9 +267,8 @@ def decide_columns(
     if rows and file.is_guessed(sample[0].format):
         if checks_columns:
             checked = load_objects(read_sample(file, NUM_CHECKED_ROWS))
-            file = replace(
-                file, checked_columns=frozenset(key for row in checked for key in row if has_value(row[key]))
-            )
+            filled = frozenset(name for row in checked for name in row if is_filled(name, row[name]))
+            file = replace(file, checked_columns=filled)
         roles = {} if checks_columns and is_headerless(file, texts) else guess_roles(texts)
         if has_images and not roles:
             roles = guess_caption(texts)
@@ -425,11 +424,6 @@ def name_files(files: Sequence[SourceFile]) -> list[str]:
         counts[path] += 1
         names.append(path if counts[path] == 1 else f"{path}#{counts[path]}")
     return names
-
-
-def fingerprint_rows(file: SourceFile) -> str:
-    """Returns a string that changes when the rows of a file change; empty if changes cannot be detected."""
-    return fingerprint_file(file.path)
 
 
 def _check_no_overlap(files: Sequence[SourceFile]) -> None:

@@ -5,13 +5,12 @@ from dataclasses import dataclass
 from typing import Any
 
 from raylm.config.objective import SUPERVISED, ObjectiveConfig
-from raylm.data.detection.advice import Parse, check_content, check_layout
+from raylm.data.detection.advice import Parse, check_parsed_columns
 from raylm.data.detection.resolve import (
     NUM_CHECKED_ROWS,
     SourceFile,
     read_first_raw_rows,
     select_first_local_files,
-    select_sampled_files,
 )
 from raylm.data.files.readers import RawRow, format_position, name_row, read_rows
 from raylm.data.formats.content import load_row
@@ -52,9 +51,7 @@ class FileRow:
 
 def check_columns(files: Sequence[SourceFile], role_map: Mapping[str, str], kind: str = SUPERVISED) -> None:
     """Raises DataError if a dataset's columns match no format or leave content unused. The advice suits `kind`."""
-    check_layout(files, make_row_parser(role_map), kind)
-    for file in select_sampled_files(files):
-        check_content(file, make_row_parser(role_map), kind)
+    check_parsed_columns(files, make_row_parser(role_map), kind)
 
 
 def make_row_parser(role_map: Mapping[str, str]) -> Parse:

@@ -222,13 +222,6 @@ def check_readable(path: str) -> None:
         open_object(path).close()
 
 
-def get_file_size(path: str) -> int | None:
-    """Returns a local file's size, or None for remote and compressed files, whose uncompressed size is unknown."""
-    if get_scheme(path) or Path(path).suffix.lower() in (*COMPRESSIONS, ".parquet"):
-        return None
-    return Path(path).stat().st_size
-
-
 def fingerprint_file(path: str) -> str:
     """Returns a string that changes when the file changes.
 

@@ -21,7 +21,7 @@ from raylm.data.files.documents import cut_blocks, hash_block
 from raylm.data.files.listing import Listing, expand_path, open_bytes
 from raylm.data.files.spreadsheets import read_sheet
 from raylm.data.files.table_rows import JSON_COLUMN, convert_row, dump_row, iterate_table
-from raylm.data.files.workbooks import export_sheet
+from raylm.data.files.workbooks import MAX_UNPACKED_BYTES, export_sheet
 from raylm.data.problems import RowProblem
 from raylm.errors import DataError, suggest_name
 from raylm.storage.arrow_tables import PICKLES_PROBLEM, has_pickles
@@ -44,7 +44,6 @@ PARQUET_OPTIONS = {"buffer_size": 2**20, "pre_buffer": False}
 _WORKBOOK_TIMEOUT_S = 60
 _PARQUET_ROWS = 16
 """Number of rows that are decoded at once. If rows share a long value, Arrow copies it for each of them."""
-_MAX_WORKBOOK_BYTES = 2**29
 _WORKBOOK_STARTS = (b"PK\x03\x04", b"\xd0\xcf\x11\xe0")
 _NOT_JSON_LINES = re.compile(r'\s*+(\{\s*\n\s*"|\[(?=\s*\{)(?!.*\]\s*\n\s*\S)|[^\r\n]*\r\s*\{.*\Z)')
 """The start of indented objects, of one list, or of rows that end with CR alone."""
@@ -270,9 +269,7 @@ def _read_spreadsheet(path: str, options: ReadOptions) -> Iterator[RawRow]:
     csv.field_size_limit(MAX_ROW_BYTES)
     if get_suffix(path) in WORKBOOK_SUFFIXES:
         with open_bytes(path) as packed:
-            content = packed.read(_MAX_WORKBOOK_BYTES + 1)
-        if len(content) > _MAX_WORKBOOK_BYTES:
-            raise RowProblem(f"is larger than {_MAX_WORKBOOK_BYTES // 2**20} MiB.", "Save it as CSV UTF-8.")
+            content = packed.read(MAX_UNPACKED_BYTES + 1)
         text: TextIO = export_sheet(content, options.sheet, plain=options.plain)
         separators = ","
     else:

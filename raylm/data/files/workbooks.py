@@ -36,6 +36,7 @@ def export_sheet(content: bytes, name: str | None, *, plain: bool = False) -> io
     """
     from python_calamine import CalamineError, SheetVisibleEnum, load_workbook
 
+    _check_size(len(content))
     try:
         formats = _read_formats(content, name) if zipfile.is_zipfile(io.BytesIO(content)) else {}
     except RowProblem:
@@ -71,6 +72,11 @@ def export_sheet(content: bytes, name: str | None, *, plain: bool = False) -> io
     return text
 
 
+def _check_size(num_bytes: int) -> None:
+    if num_bytes > MAX_UNPACKED_BYTES:
+        raise RowProblem(f"unpacks to more than {MAX_UNPACKED_BYTES // 2**20} MiB.", "Save the sheet as CSV UTF-8.")
+
+
 @lru_cache(maxsize=1)
 def _read_formats(content: bytes, name: str | None) -> dict[str, dict[tuple[int, int], str]]:
     """Returns each sheet's number formats by row and column, for the cells that have a formula or aren't plain.
@@ -78,8 +84,7 @@ def _read_formats(content: bytes, name: str | None) -> dict[str, dict[tuple[int,
     from openpyxl import load_workbook
 
     parts = zipfile.ZipFile(io.BytesIO(content)).infolist()
-    if sum(part.file_size for part in parts if "/media/" not in part.filename) > MAX_UNPACKED_BYTES:
-        raise RowProblem(f"unpacks to more than {MAX_UNPACKED_BYTES // 2**20} MiB.", "Save the sheet as CSV UTF-8.")
+    _check_size(sum(part.file_size for part in parts if "/media/" not in part.filename))
     formats: dict[str, dict[tuple[int, int], str]] = {}
     num_read = 0
     earlier_area = 0

@@ -54,6 +54,7 @@ _ROLE_NAMES = (*ROLES, *ROLE_ALIASES)
 _PYTHON_MESSAGES = re.compile(rf"\[?\{{(?=').*?'(role|from)': '({'|'.join(_ROLE_NAMES)})'", re.S)
 _MISSING_COMMA = re.compile(r"""('(?:[^'\\]++|\\.)*+'|"(?:[^"\\]++|\\.)*+")|(?<=\})\s+(?=\{)""")
 """A Python string, in a group, or the gap between two dicts in a printed NumPy array."""
+_PLACEHOLDERS = frozenset(("-", "--", "\u2013", "\u2014", "n/a", "#n/a", "na", "nan", "none", "null"))
 _YEAR = re.compile(r"\b(19|20)\d\d\b")
 _UNSPACED = re.compile("[\u0e00-\u0eff\u1000-\u109f\u1780-\u17ff\u3040-\u30ff\u3400-\u9fff]")
 """Letters of scripts without spaces between words. Two of them count as a word."""
@@ -158,6 +159,13 @@ def has_value(value: object) -> bool:
     if isinstance(value, str):
         return value.strip() not in ("", "[]", "{}")
     return value not in (None, [], {})
+
+
+def is_filled(name: str, value: JsonValue) -> bool:
+    """Like `has_value`, but also False for what people type into a cell that doesn't apply, such as `N/A`."""
+    if isinstance(value, str) and value.strip().lower() in _PLACEHOLDERS:
+        return is_content(name, value)
+    return has_value(value)
 
 
 def is_messages(value: JsonValue) -> bool:

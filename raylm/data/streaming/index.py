@@ -19,7 +19,8 @@ import pyarrow as pa
 
 from raylm.cluster.node_calls import call_on_nodes, list_other_nodes
 from raylm.config.data import DataConfig
-from raylm.data.detection.resolve import SourceFile, fingerprint_rows
+from raylm.data.detection.resolve import SourceFile
+from raylm.data.files.listing import fingerprint_file
 from raylm.data.files.readers import ReadOptions, has_plain_lines
 from raylm.data.stages import as_stage, from_values, place_reads, stream_values
 from raylm.data.streaming.parquet import ParquetSource, is_read_in_place
@@ -372,10 +373,10 @@ def find_stored_size(file: SourceFile) -> int | None:
 
 
 def _read_version(file: SourceFile) -> str:
-    """Returns `fingerprint_rows`. For a local file it adds the time of the last change, which no program can set."""
+    """Returns `fingerprint_file`. For a local file it adds the time of the last change, which no program can set."""
     if get_scheme(file.path):
-        return fingerprint_rows(file)
+        return fingerprint_file(file.path)
     try:
-        return f"{fingerprint_rows(file)}:{os.stat(file.path).st_ctime_ns}"
+        return f"{fingerprint_file(file.path)}:{os.stat(file.path).st_ctime_ns}"
     except OSError as error:
         raise DataError(format_path(file.path), f"cannot be read: {error.strerror}.") from None

@@ -13,7 +13,7 @@ from raylm.data.detection.columns import list_columns
 from raylm.data.detection.resolve import SourceFile, decide_columns
 from raylm.data.detection.rows import check_columns, read_first_rows
 from raylm.data.files.readers import read_rows
-from raylm.data.formats.content import has_value, is_messages
+from raylm.data.formats.content import has_value, is_filled, is_messages
 from raylm.data.formats.parse import ParsedRow
 from raylm.data.formats.preference_pairs import classify_row
 from raylm.data.formats.renaming import (
@@ -87,7 +87,7 @@ class ColumnSurvey:
         checked = self._file.checked_columns
         blank = set(self.names) - checked if checked else set()
         rows = (parse_if_json(raw.text) for raw in read_rows(self._file.path)) if blank else ()
-        return any(has_value(row.get(name)) for row in rows if isinstance(row, dict) for name in blank)
+        return any(is_filled(name, row.get(name)) for row in rows if isinstance(row, dict) for name in blank)
 
 
 def _needs_conversion(name: str, value: JsonValue) -> bool:

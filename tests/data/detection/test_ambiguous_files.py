@@ -96,6 +96,21 @@ def test_unused_content_is_refused_in_any_order(check: Check, step: int, tmp_pat
     assert [column.key for column in read_upload_start(path).columns] == ["", "", ""]
 
 
+@pytest.mark.parametrize("step", [1, -1])
+def test_placeholders_dont_hide_content(check: Check, step: int, tmp_path: Path) -> None:
+    rows = [{**PAIR, "background": text} for text in [*["-", "N/A"] * 20, CONTEXT]]
+    with pytest.raises(DataError, match="does not use the column background"):
+        check(write(tmp_path / "a.csv", rows[::step]))
+    check(write(tmp_path / "b.csv", rows[:-1]))
+
+
+def test_content_after_many_placeholders_is_a_bad_row(tiny_model_dir: Path, tmp_path: Path) -> None:
+    rows = [{**PAIR, "background": text} for text in [*["-"] * NUM_CHECKED_ROWS, CONTEXT]]
+    path = write(tmp_path / "a.csv", rows)
+    with pytest.raises(DataError, match=f"row {NUM_CHECKED_ROWS + 2}: .*column background"):
+        read_dataset_jobs(load_config(EvaluateConfig, tiny_model_dir, [f"data={path}"]))
+
+
 def test_content_after_the_checked_rows_is_a_bad_row(tiny_model_dir: Path, tmp_path: Path) -> None:
     path = write(tmp_path / "a.jsonl", [*[PAIR] * NUM_CHECKED_ROWS, {**PAIR, "id": 7}, {**PAIR, "context": CONTEXT}])
     with pytest.raises(DataError, match=f"line {NUM_CHECKED_ROWS + 2}: .*column context"):
