@@ -208,14 +208,13 @@ def test_batches_skip_what_is_done_and_count_rows() -> None:
     assert next(iter(split_into_batches(rows, 3, [], 3, max_rows=0)))["num_rows"] == 0
 
 
-class Torn(io.BufferedReader):
+class Torn(io.BytesIO):
     """A file that raises an error after a few lines."""
 
-    def readline(self, size: int | None = -1, /) -> bytes:
-        found = super().readline(size)
-        if self.tell() > 100:
+    def readinto(self, buffer: Any, /) -> int:
+        if self.tell():
             raise OSError(errno.EIO, "Input/output error")
-        return found
+        return super().readinto(buffer[:100])
 
 
 def test_a_file_that_cannot_be_read_on_is_not_finished(tmp_path: Path, monkeypatch: Any, caplog: Any) -> None:
@@ -234,7 +233,7 @@ def test_a_file_that_cannot_be_read_on_is_not_finished(tmp_path: Path, monkeypat
         patch.setattr(
             readers,
             "open_bytes",
-            lambda path: (Torn if path.endswith("a.jsonl") else io.BufferedReader)(io.BytesIO(text.encode())),
+            lambda path: io.BufferedReader((Torn if path.endswith("a.jsonl") else io.BytesIO)(text.encode())),
         )
         torn = brought()
         assert torn[:2] == [(0, 0, 3, -1), (0, 3, 2, -1)]
