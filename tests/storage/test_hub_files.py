@@ -241,7 +241,7 @@ def test_streaming_takes_one_request_per_row_group(
     _set_free_bytes(monkeypatch, len(content))
     source = make_piece_source(tmp_path, "hf://org/rows", piece_bytes=2**18)
     pieces = source.list_pieces()
-    assert hub.requests["cdn"] <= 8, "the footer, and the sample that decides the columns"
+    assert hub.requests["cdn"] <= 16, "the footer, and the 4 MiB sample that decides the columns"
     hub.requests.clear()
     rows = []
     for piece in pieces:
