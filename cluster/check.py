@@ -313,7 +313,8 @@ def dependencies() -> list[str]:
 
 def versions_of(packages: Sequence[str]) -> dict[str, str]:
     """Returns this process's Python and package versions."""
-    installed = {item.name.lower().replace("_", "-"): item.version for item in metadata.distributions()}
+    distributions = reversed(list(metadata.distributions()))  # as for an import, the first on the path wins
+    installed = {item.name.lower().replace("_", "-"): item.version for item in distributions}
     return {"python": platform.python_version(), **{name: installed.get(name, "missing") for name in packages}}
 
 

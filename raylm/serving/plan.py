@@ -306,7 +306,8 @@ def _plan_model(
         check_4bit_support(entry)
     check_quantization(entry.model, files, use_gpu=num_gpus > 0)
     warn_if_harmful(folder, entry.dtype, revision=revision)
-    _predict_dtype(args, on_gpu=num_gpus > 0, has_bf16=True)  # just validates
+    if entry.dtype != "auto":  # just validates; choosing would import PyTorch
+        _predict_dtype(args, on_gpu=num_gpus > 0, has_bf16=True)
     if num_gpus == 0 and (entry.adapter or entry.adapters):
         check_cpu_lora_support(folder, revision)
     check_speculation_conflicts(entry.speculation, entry.engine, use_gpu=num_gpus > 0)

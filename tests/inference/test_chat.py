@@ -153,7 +153,8 @@ def test_a_model_is_kept_until_its_files_change_or_another_function_runs(
     caplog.set_level(logging.INFO, "raylm")
     before = raylm.chat(model, "hello", **GREEDY)
     raylm.chat(model.parent, "again", system="Be brief.", **GREEDY)
-    assert [message.partition(",")[0] for message in caplog.messages] == [f"loading {model} with backend=transformers"]
+    loads = [message.partition(",")[0] for message in caplog.messages if message.startswith("loading")]
+    assert loads == [f"loading {model} with backend=transformers"]
     build_tiny_model(model, initializer_range=0.5)
     assert before != raylm.chat(model, "hello", **GREEDY) == reply_with_transformers(model, [HELLO])
     network = weakref.ref(get_kept_network())

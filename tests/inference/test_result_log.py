@@ -42,6 +42,7 @@ def answered(batch: dict[str, Any]) -> dict[str, Any]:
         "completions": size,
         "prompt_tokens": 10,
         "tokens": size,
+        "seconds": 0.0,
         "cut_off": {},
         "failed": {"too_long": 1} if start == 0 < size else {},
     }

@@ -227,7 +227,7 @@ def check_train(case: Case, folder: Path) -> None:
     for path in list_model_files(case.run / "export"):  # which --push uploads
         assert str(Path(case.data).parent).encode() not in path.read_bytes(), path
     (folder / "run.yaml").write_text(card.partition("```yaml\n")[2].partition("```")[0])
-    settings = hide_folders(read_attempts(case.run)[-1].settings)
+    settings = hide_folders(read_attempts(case.run)[-1].load_config().model_dump(mode="json"))
     assert load_config(TrainConfig, folder / "run.yaml") == load_config(TrainConfig, settings)
 
 

@@ -165,8 +165,12 @@ class DeepspeedStrategy(Strategy):
         """Calls a function that runs the model. In stage 3, DeepSpeed gathers the weights that it uses."""
         if self._stage < 3:
             function()
-        else:
-            self._run_in_engine(function)
+            return
+        self._run_in_engine(function)
+        # DeepSpeed prefetches weights in the order of its first pass, and fails if a later one needs other weights.
+        coordinator = self._get_engine().optimizer.parameter_offload.get_param_coordinator()
+        if not coordinator.is_invalid_trace():
+            coordinator._invalidate_trace()
 
     def _run_in_engine(self, function: Callable[[], T]) -> T:
         """Calls a function as the forward pass of the engine."""

@@ -47,8 +47,10 @@ def test_queued_jobs(tmp_path: Path, tiny_model_dir: Path) -> None:
         other = api.create(api.upload(make_pairs(4)), suffix="mine", method={"type": "dpo"})
         assert (other.run, other.method.dpo.hyperparameters.beta) == ("mine-3", 0.1)
         (tmp_path / "mine-3").mkdir(exist_ok=True)
+        counts = dict.fromkeys(["rows", "used", "for_evaluation", "sequences", "tokens", "loss_tokens"], 4)
+        summary = {**counts, "rejected": {}, "omitted": {}, "sources": []}
         for chosen, reported in [(2.0, 2), (1.1, "auto")]:
-            (tmp_path / "mine-3/data.json").write_text(json.dumps({"num_epochs": chosen}))
+            (tmp_path / "mine-3/data.json").write_text(json.dumps({**summary, "num_epochs": chosen}))
             assert jobs.retrieve(other.id).method.dpo.hyperparameters.n_epochs == reported
         assert [listed.run for listed in jobs.list(limit=1)] == ["mine-3", "mine-2", "earlier"]
         assert [listed.id for listed in jobs.list(metadata={"team": "a"})] == [job.id]
