@@ -137,7 +137,7 @@ def copy_other_files(source: Path, target: Path) -> None:
         for file in source.glob(pattern):
             copy = target / file.relative_to(source)
             # Outside the Hub's cache, a link in a cloned model could point to a private file.
-            is_own_file = file.is_file() and (not file.is_symlink() or file.resolve().parent.name == "blobs")
+            is_own_file = file.is_file() and (not file.is_symlink() or "blobs" in file.resolve().parts)
             if is_own_file and not copy.exists() and not file.name.endswith(".index.json"):
                 copy.parent.mkdir(parents=True, exist_ok=True)
                 shutil.copyfile(file, copy)

@@ -6,6 +6,8 @@ ARG FLASH_ATTN=false
 FROM python:3.11-slim-bookworm AS flash-attn-false
 ARG DEVICE=cpu
 ENV HOME=/home/raylm PATH=/home/raylm/app/.venv/bin:$PATH PIP_NO_CACHE_DIR=1 UV_NO_CACHE=1
+# GKE mounts the NVIDIA driver here, and leaves it to the image to find it.
+ENV LD_LIBRARY_PATH=/usr/local/nvidia/lib64 PATH=$PATH:/usr/local/nvidia/bin
 
 # PyTorch, Triton and vLLM compile kernels at run time. That needs g++ and Python's headers, which the base image has:
 # Debian's python3-dev is for another Python. Without the ibverbs libraries, NCCL silently uses TCP instead of InfiniBand

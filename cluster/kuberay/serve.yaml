@@ -69,6 +69,8 @@ spec:
           volumes: &volumes [] # see shared_folder.yaml
     workerGroupSpecs:
       - groupName: workers
+        # For accelerator_type to start a pod, name the GPU here, and select its nodes with nodeSelector below.
+        # resources: {"accelerator_type:L4": "1"}
         minReplicas: 0
         maxReplicas: 5 # one spare, because an upgrade starts a new replica before stopping an old one
         template:
@@ -81,6 +83,7 @@ spec:
                 resources:
                   limits: {cpu: 4, memory: 16Gi, nvidia.com/gpu: 1} # for CPUs, remove the GPU and set num_gpus to 0
                   requests: {ephemeral-storage: 40Gi} # each pod downloads the model, and another during an upgrade
+            # nodeSelector: {cloud.google.com/gke-accelerator: nvidia-l4} # on EKS, use node.kubernetes.io/instance-type
             tolerations: [{key: nvidia.com/gpu, operator: Exists, effect: NoSchedule}]
             serviceAccountName: raylm
             imagePullSecrets: *registry

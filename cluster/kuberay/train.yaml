@@ -42,6 +42,8 @@ spec:
           volumes: &volumes [] # see shared_folder.yaml
     workerGroupSpecs:
       - groupName: workers
+        # For accelerator_type to start a pod, name the GPU here, and select its nodes with nodeSelector below.
+        # resources: {"accelerator_type:L4": "1"}
         replicas: 0
         minReplicas: 0
         maxReplicas: 2
@@ -57,6 +59,7 @@ spec:
                   # Enough for examples/methods/lisa_7b.yaml. For this small model, 16Gi is plenty.
                   limits: {cpu: 4, memory: 48Gi, nvidia.com/gpu: 1} # for CPUs, remove the GPU and set --use-gpu false
                   requests: {ephemeral-storage: 60Gi} # the base model and the export: up to 8 bytes per parameter
+            # nodeSelector: {cloud.google.com/gke-accelerator: nvidia-l4} # on EKS, use node.kubernetes.io/instance-type
             tolerations: [{key: nvidia.com/gpu, operator: Exists, effect: NoSchedule}]
             serviceAccountName: raylm
             imagePullSecrets: *registry

@@ -57,5 +57,5 @@ available_node_types:
       InstanceType: g6.4xlarge # one L4 with 24 GB, and 64 GiB of host memory for examples/methods/lisa_7b.yaml
       IamInstanceProfile: {Name: raylm-worker} # needs only the bucket. By default, Ray gives workers no role
       ImageId: *ami
-      InstanceMarketOptions: {MarketType: spot} # runs resume after a preemption
+      InstanceMarketOptions: {MarketType: spot} # a preempted run resumes from its last regular checkpoint
       BlockDeviceMappings: *disk # holds the base model and the export: up to 8 bytes per parameter

@@ -52,12 +52,12 @@ available_node_types:
   gpu:
     min_workers: 0
     max_workers: 4
-    resources: {CPU: 16, GPU: 1}
+    resources: {CPU: 16, GPU: 1, "accelerator_type:L4": 1} # what the autoscaler expects of machineType
     node_config:
       machineType: g2-standard-16 # one L4 with 24 GB, and 64 GiB of host memory for examples/methods/lisa_7b.yaml
       disks: *disk # holds the base model and the export: up to 8 bytes per parameter
       serviceAccounts: # needs roles/storage.objectAdmin on the bucket. By default, Ray gives workers no account
         - email: raylm-worker@your-project.iam.gserviceaccount.com
           scopes: [https://www.googleapis.com/auth/cloud-platform]
-      # Spot nodes: runs resume after a preemption.
+      # Spot nodes: a preempted run resumes from its last regular checkpoint.
       scheduling: {provisioningModel: SPOT, instanceTerminationAction: DELETE, onHostMaintenance: TERMINATE}

@@ -51,6 +51,8 @@ class ResourceWait:
         """Returns the error for an overdue wait, with the demand's setting and advice."""
         problem = f"the cluster didn't provide {missing.describe()} within {self._timeout_s:g} s."
         remedy = f"See what holds its resources with `ray status`, or raise start_timeout_s. {missing.remedy}".strip()
+        if kind := missing.placement.accelerator_type:
+            remedy += f" An autoscaler only starts node types that declare the resource accelerator_type:{kind}."
         return ClusterError(missing.where, problem, remedy)
 
 

@@ -3,7 +3,7 @@
 import re
 from typing import Annotated, Literal, Self
 
-from pydantic import Field, field_validator, model_validator
+from pydantic import Field, ValidationInfo, field_validator, model_validator
 
 from raylm.config.base import BaseConfig, OptionalSection, ValueT
 
@@ -85,9 +85,9 @@ class MetricsConfig(BaseConfig):
 
     @field_validator("project")
     @classmethod
-    def check_project(cls, project: str) -> str:
-        if match := re.search(r"[/\\#?%:]", project):
-            raise ValueError(f"a project name cannot contain {match[0]!r}")
+    def check_project(cls, project: str, info: ValidationInfo) -> str:
+        if "wandb" in info.data.get("report_to", ()) and (match := re.search(r"[/\\#?%:]", project)):
+            raise ValueError(f"a W&B project's name cannot contain {match[0]!r}")
         return project
 
     @model_validator(mode="after")

@@ -37,6 +37,8 @@ def check_gpu(where: str, alternative: str = "") -> None:
     problem = f"PyTorch {torch.__version__} cannot use this node's GPU."
     if torch.cuda.is_available():
         remedy = "It needs compute capability 7.5 or higher: a T4, an RTX 20 series card, or anything newer."
+    elif torch.version.cuda and not _has_driver():
+        remedy = "It can't load libcuda.so.1. Install the NVIDIA driver, or add its folder to LD_LIBRARY_PATH."
     elif torch.version.cuda:
         remedy = f"Its CUDA {torch.version.cuda} needs a newer NVIDIA driver: version 580 or later for CUDA 13."
         remedy += " If you can't upgrade, see docs/installation.md#older-drivers."
@@ -44,6 +46,14 @@ def check_gpu(where: str, alternative: str = "") -> None:
         remedy = "This is its CPU build: on every node, delete .venv and run `make setup DEVICE=gpu`."
         remedy += " If your NVIDIA driver is older than 580, follow docs/installation.md#older-drivers instead."
     raise ClusterError(where, problem, f"{remedy} {alternative}".rstrip())
+
+
+def _has_driver() -> bool:
+    try:
+        ctypes.CDLL("libcuda.so.1")
+    except OSError:
+        return False
+    return True
 
 
 def check_fp16(*, on_gpu: bool) -> None:

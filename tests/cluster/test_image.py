@@ -42,3 +42,8 @@ def test_the_files_that_the_build_and_the_jobs_name_are_included(sources: str, p
     files = " ".join(re.findall(pattern, text)).split()
     assert files
     assert [file for file in files if not is_in_context(file)] == []
+
+
+def test_the_image_finds_the_driver_where_gke_mounts_it() -> None:
+    variables = " ".join(re.findall(r"^ENV (.*)", (ROOT / "cluster/image/Dockerfile").read_text(), re.MULTILINE))
+    assert {"LD_LIBRARY_PATH=/usr/local/nvidia/lib64", "PATH=$PATH:/usr/local/nvidia/bin"} <= set(variables.split())

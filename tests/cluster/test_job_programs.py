@@ -1,5 +1,6 @@
 """The README's job on a cluster like KubeRay's template: a head without CPUs, two worker hosts and a bucket."""
 
+import ast
 import json
 import runpy
 import shutil
@@ -7,6 +8,7 @@ import subprocess
 from collections.abc import Callable
 from contextlib import nullcontext
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -108,3 +110,20 @@ def test_train_zero3_shards_a_model_across_two_hosts(hosts: Callable[..., Hosts]
     metrics = read_metrics(run)
     submit(*program)  # as when KubeRay retries
     assert read_metrics(run) == metrics
+
+
+def test_quantizing_copies_a_cached_model_s_files_but_no_private_ones(tmp_path: Path) -> None:
+    """The Hub's cache keeps large files in subfolders of blobs/."""
+    program = ast.parse((ROOT / "jobs/quantize.py").read_text())
+    # Its imports need an environment of their own.
+    program.body = [node for node in program.body if getattr(node, "name", "") == "copy_other_files"]
+    scope: dict[str, Any] = {"Path": Path, "shutil": shutil, "LICENSE_FILES": (), "RECORD_FILE": "record"}
+    exec(compile(program, "quantize.py", "exec"), scope)
+    snapshot = tmp_path / "snapshot"
+    snapshot.mkdir()
+    for name, target in {"vocab.json": "blobs/1", "tokenizer.json": "blobs/ab/2", "key.json": "home/key"}.items():
+        (tmp_path / target).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / target).write_text("{}")
+        (snapshot / name).symlink_to(tmp_path / target)
+    scope["copy_other_files"](snapshot, tmp_path / "output")
+    assert {file.name for file in (tmp_path / "output").iterdir()} == {"vocab.json", "tokenizer.json"}

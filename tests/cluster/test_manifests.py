@@ -11,14 +11,16 @@ import pytest
 import yaml
 
 import raylm
-from raylm.cluster.placement import NODE_GROUP, Node
+from raylm.cluster.placement import NODE_GROUP, Node, Placement
 from raylm.cluster.ray_jobs import STOP_WAIT_VARIABLE
+from raylm.cluster.waiting import ResourceWait
 from raylm.config.load import load_config
 from raylm.config.serving import ServeArgs, ServeConfig
 from raylm.config.train import TrainConfig
 from raylm.serving.plan import plan_server
 from raylm.serving.proxy import make_controller_environment
-from raylm.training.launch.nodes import plan_resources
+from raylm.trainer.job import Resources
+from raylm.training.launch.nodes import make_worker_demand, plan_resources
 from tests.support.model_sizes import GIB, read_lisa_needs
 
 ROOT = Path(__file__).parents[2]
@@ -69,7 +71,8 @@ def _pods(manifest: Any) -> list[Any]:
 
 def test_the_options_are_found() -> None:
     options = [name.split()[1] for name in VARIANTS if " " in name]
-    assert options == ["labels:", "labels:", "shared", "gcsFaultToleranceOptions:", "shared"]
+    both = ["resources:", "nodeSelector:", "shared"]
+    assert options == ["labels:", "labels:", *both, "gcsFaultToleranceOptions:", *both]
 
 
 @pytest.mark.parametrize("name", VARIANTS)
@@ -224,7 +227,7 @@ def test_a_cloud_node_fits_lisa_7b(name: str) -> None:
         num_cpus, memory_gib = MACHINES[node["machineType"]]
         disk_gb = node["disks"][0]["initializeParams"]["diskSizeGb"]
     object_store_gib = DEFAULT_OBJECT_STORE_MEMORY_PROPORTION * memory_gib
-    assert node_type["resources"] == {"CPU": num_cpus, "GPU": 1}
+    assert node_type["resources"].items() >= {"CPU": num_cpus, "GPU": 1}.items()
     assert _compute_worker_gib(memory_gib, object_store_gib) >= read_lisa_needs().host_gib
     assert disk_gb >= NODE_DISK_GB + EXPORT_GB
 
@@ -237,6 +240,53 @@ def test_cloud_workers_scale_from_zero_and_reach_the_bucket_by_their_role(name: 
     assert workers["min_workers"] == 0
     assert workers["node_config"][identity]
     assert "/shared" not in str(config)
+
+
+def _read_gpu_node_type(name: str, monkeypatch: pytest.MonkeyPatch) -> Any:
+    """Returns a template's GPU node type as Ray's autoscaler sees it."""
+    if name in ("train", "serve"):
+        from ray.autoscaler._private.kuberay.autoscaling_config import _node_type_from_group_spec
+
+        [manifest] = [item for key, item in VARIANTS.items() if key.startswith(f"{name} resources:")]
+        return _node_type_from_group_spec(_cluster(manifest)["workerGroupSpecs"][0], is_head=False)
+    config = yaml.safe_load((ROOT / f"cluster/ray_up/{name}.yaml").read_text(encoding="utf-8"))
+    if name == "aws":
+        from ray.autoscaler._private.aws import node_provider as provider
+
+        size = {"VCpuInfo": {"DefaultVCpus": 16}, "MemoryInfo": {"SizeInMiB": 2**16}}
+        catalog = [
+            {"InstanceType": "m7i.xlarge", **size},
+            {"InstanceType": "g6.4xlarge", "GpuInfo": {"Gpus": [{"Name": "L4", "Count": 1}]}, **size},
+        ]
+        monkeypatch.setattr(provider, "list_ec2_instances", lambda *_: catalog)
+        config = provider.AWSNodeProvider.fillout_available_node_types_resources(config)
+    return config["available_node_types"]["gpu"]
+
+
+@pytest.mark.parametrize("name", ["aws", "gcp", "train", "serve"])
+@pytest.mark.parametrize(("accelerator_type", "num_nodes"), [(None, 2), ("L4", 2), ("H100", 0)])
+def test_rays_scheduler_starts_the_nodes_that_workers_ask_for(
+    name: str, accelerator_type: str | None, num_nodes: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    from ray.autoscaler.v2.instance_manager.config import NodeTypeConfig
+    from ray.autoscaler.v2.scheduler import ResourceDemandScheduler, SchedulingRequest
+    from ray.autoscaler.v2.utils import ResourceRequestUtil
+    from ray.core.generated.autoscaler_pb2 import GangResourceRequest
+
+    node = _read_gpu_node_type(name, monkeypatch)
+    worker = ResourceRequestUtil.make({"CPU": 1, "GPU": 1, **Placement(accelerator_type).bundle})
+    request = SchedulingRequest(
+        disable_launch_config_check=True,
+        node_type_configs={"gpu": NodeTypeConfig("gpu", 0, node["max_workers"], resources=node["resources"])},
+        gang_resource_requests=[GangResourceRequest(requests=[worker, worker])],
+    )
+    assert sum(launch.count for launch in ResourceDemandScheduler().schedule(request).to_launch) == num_nodes
+
+
+def test_a_wait_for_an_undeclared_accelerator_names_the_cause() -> None:
+    cluster = load_config(TrainConfig, {"model": "m", "data": "rows.jsonl", "accelerator_type": "H100"}).cluster
+    error = ResourceWait(1).make_error(make_worker_demand(cluster, Resources(1, 1, True)))
+    assert "declare the resource accelerator_type:H100" in str(error)
 
 
 def test_a_training_pod_and_the_shared_volume_fit_lisa_7b() -> None:

@@ -4,7 +4,6 @@ import json
 import logging
 import os
 from collections.abc import Sequence
-from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -62,8 +61,11 @@ class MlflowTracker:
         from mlflow.exceptions import MlflowException
 
         metrics_config = config.metrics
-        with suppress(MlflowException):  # it exists; any other error occurs again in the next line
+        try:
             self._client.create_experiment(metrics_config.project, artifact_location=artifacts)
+        except MlflowException:
+            if not self._client.get_experiment_by_name(metrics_config.project):
+                raise
         experiment = self._client.get_experiment_by_name(metrics_config.project)
         tags = {name: value or "true" for name, _, value in (tag.partition("=") for tag in metrics_config.tags)}
         if metrics_config.group:

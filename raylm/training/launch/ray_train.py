@@ -8,6 +8,7 @@ import socket
 import time
 from collections.abc import Iterator
 from dataclasses import replace
+from datetime import timedelta
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -94,6 +95,7 @@ def train_func(train_loop_config: dict[str, Any]) -> WorkerResult:
         device = ray.train.torch.get_device() if job.resources.use_gpu else torch.device("cpu")
         cpus_per_rank = max(1, count_cpus() // context.get_local_world_size())
         torch.set_num_threads(job.resources.threads or cpus_per_rank)
+        _set_subgroup_timeout(job.config)
         if world_size > 1:
             run_first_collective(device, barrier, timeout_s=cluster.first_collective_timeout_s)
         result = train_worker(
@@ -283,8 +285,9 @@ def _configure_process_group(config: TrainConfig, resources: Resources) -> "Torc
     from ray.train.torch import TorchConfig
 
     backend = _select_backend(config, resources)
+    timeout_s = _compute_collective_timeout_s(config)
     if uses_local_ray():
-        return TorchConfig(backend=backend)
+        return TorchConfig(backend=backend, timeout_s=timeout_s)
     torch_backend: Any = TorchConfig().backend_cls
 
     class CheckingBackend(torch_backend):
@@ -302,7 +305,20 @@ def _configure_process_group(config: TrainConfig, resources: Resources) -> "Torc
         def backend_cls(self) -> type:
             return CheckingBackend
 
-    return CheckingConfig(backend=backend)
+    return CheckingConfig(backend=backend, timeout_s=timeout_s)
+
+
+def _compute_collective_timeout_s(config: TrainConfig) -> int:
+    """Lets the heartbeat notice a hang first, since it names the rank. Ranks may take half an hour to load a model."""
+    return max(1800, math.ceil(config.cluster.stuck_timeout_s) + 60)
+
+
+def _set_subgroup_timeout(config: TrainConfig) -> None:
+    """Applies the timeout to the groups that DeepSpeed and device meshes create, which don't inherit it."""
+    from torch.distributed import distributed_c10d
+
+    for default in ("default_pg_timeout", "default_pg_nccl_timeout"):
+        setattr(distributed_c10d, default, timedelta(seconds=_compute_collective_timeout_s(config)))
 
 
 def _check_worker_gpu() -> None:

@@ -7,6 +7,7 @@ import logging
 import sys
 import time
 import typing
+from http.server import BaseHTTPRequestHandler
 from pathlib import Path
 from typing import Any
 
@@ -28,6 +29,7 @@ from raylm.runs.trackers import uploader
 from raylm.runs.trackers.uploader import check_trackers, send_metrics
 from raylm.storage.urls import redact_secrets
 from tests.runs.trackers.support import SECRET, make_run, recorded, take_steps, wait_for
+from tests.support.http_server import serve_http
 
 pytestmark = pytest.mark.usefixtures("own_trackers")
 
@@ -243,6 +245,34 @@ def test_no_secret_is_written(
     assert not (tmp_path / "two").exists()
 
 
+def test_only_wandb_limits_a_project_s_name(tmp_path: Path) -> None:
+    with pytest.raises(ConfigError, match="W&B project's name cannot contain '/'"):
+        make_run(tmp_path, "metrics.project=/Shared/a", "metrics.report_to=[mlflow, wandb]")
+    assert make_run(tmp_path, "metrics.project=/Shared/a", "metrics.report_to=[mlflow]").metrics.project == "/Shared/a"
+
+
+@pytest.mark.integration
+def test_mlflow_s_reason_for_refusing_an_experiment_is_shown(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    class Databricks(BaseHTTPRequestHandler):
+        def do_GET(self) -> None:
+            self.refuse(404, "RESOURCE_DOES_NOT_EXIST", "no such experiment")
+
+        def do_POST(self) -> None:
+            self.rfile.read(int(self.headers["Content-Length"]))
+            self.refuse(400, "INVALID_PARAMETER_VALUE", "the name must be a path")
+
+        def refuse(self, status: int, code: str, message: str) -> None:
+            self.send_response(status)
+            self.end_headers()
+            self.wfile.write(json.dumps({"error_code": code, "message": message}).encode())
+
+    with serve_http(Databricks) as url:
+        config = make_run(tmp_path, "metrics.report_to=[mlflow]", f"metrics.mlflow.tracking_uri={url}")
+        with send_metrics(config, tmp_path):
+            take_steps(tmp_path, 0, 1)
+    assert "the name must be a path" in caplog.text
+
+
 def test_urls_in_messages_lose_their_credentials(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("SOME_TOKEN", "abcdefgh")
     monkeypatch.setenv("SHORT_KEY", "a")
@@ -282,7 +312,6 @@ def test_what_is_missing_is_refused_before_a_run(tmp_path: Path, monkeypatch: py
         ("metrics.report_to=[wandb, wandb]", "metrics.report_to: has a duplicate entry"),
         ("metrics.wandb.mode=offline", r"metrics.wandb section needs wandb in metrics.report_to. Add it"),
         ("metrics.tensorboard=false", "unknown key metrics.tensorboard"),
-        ("metrics.project=a/b", "a project name cannot contain '/'"),
     ],
 )
 def test_settings_that_do_not_fit_are_refused(tmp_path: Path, override: str, message: str) -> None:

@@ -1,3 +1,4 @@
+import ctypes
 import json
 import os
 import socket
@@ -277,6 +278,11 @@ def test_workers_that_cannot_connect_are_named(ray_cluster: Any) -> None:
 def test_a_gpu_that_pytorch_cannot_use_is_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("torch.cuda.is_available", lambda: False)
     monkeypatch.setattr("torch.version.cuda", "13.0")
+    load = ctypes.CDLL
+    monkeypatch.setattr(ctypes, "CDLL", lambda name: load(f"/nonexistent/{name}"))
+    with pytest.raises(ClusterError, match=r"can't load libcuda\.so\.1.*LD_LIBRARY_PATH"):
+        check_gpu("cluster.use_gpu")
+    monkeypatch.setattr(ctypes, "CDLL", lambda _: load(None))
     with pytest.raises(ClusterError, match=r"Its CUDA 13\.0 needs a newer NVIDIA driver: version 580 or later"):
         check_gpu("cluster.use_gpu")
     monkeypatch.setattr("torch.version.cuda", None)

@@ -8,6 +8,7 @@ import pytest
 import torch
 from ray import cloudpickle
 from ray.exceptions import ActorDiedError, NodeDiedError, RayActorError
+from torch.distributed import distributed_c10d
 
 from raylm.cluster.ray_internals import make_controller_callback
 from raylm.config.load import load_config
@@ -18,6 +19,7 @@ from raylm.runs.events import Phase, read_events
 from raylm.runs.run_dir import RunDir
 from raylm.trainer.channel import Channel
 from raylm.trainer.job import Resources, WorkerJob
+from raylm.training.launch import ray_train
 from raylm.training.launch.ray_train import _select_backend, _WorkerWait, configure_trainer, guard
 from tests.support.conversations import PAIRS, WriteDataset
 from tests.support.history import connect
@@ -142,6 +144,21 @@ def test_the_cluster_section_reaches_ray_train(arguments: dict[str, Any], tmp_pa
     run_config = arguments["run_config"]
     assert run_config.worker_runtime_env["env_vars"]
     assert Path(run_config.storage_path).is_relative_to(tmp_path)
+
+
+@pytest.mark.parametrize("is_local", [True, False])
+@pytest.mark.parametrize(("stuck_timeout_s", "expected_s"), [(20, 1800), (7200, 7260)])
+def test_no_process_group_times_out_before_the_heartbeat(
+    monkeypatch: pytest.MonkeyPatch, is_local: bool, stuck_timeout_s: int, expected_s: int
+) -> None:
+    config = load_config(TrainConfig, {"model.path": "m", "data.train": "d", "stuck_timeout_s": stuck_timeout_s})
+    monkeypatch.setattr(ray_train, "uses_local_ray", lambda: is_local)
+    assert ray_train._configure_process_group(config, Resources(2, 1, True)).timeout_s == expected_s
+    for name in ("default_pg_timeout", "default_pg_nccl_timeout"):  # restores them afterwards
+        monkeypatch.setattr(distributed_c10d, name, getattr(distributed_c10d, name))
+    ray_train._set_subgroup_timeout(config)
+    for backend in ("nccl", "gloo", "cpu:gloo,cuda:nccl"):  # what `new_group` asks
+        assert distributed_c10d._get_default_timeout(distributed_c10d.Backend(backend)).total_seconds() == expected_s
 
 
 def fail_workers(arguments: dict[str, Any], error: Exception) -> None:
