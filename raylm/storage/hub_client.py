@@ -1,22 +1,23 @@
 """Asks the Hugging Face Hub about a model's or dataset's commits, and falls back to its cache without a network.
 
-The Hub library waits for minutes behind a firewall, so a request with a short timeout always goes first. If that gets
-no answer, this node's processes ask only for what they can't do without, until `_OUTAGE_S` have passed.
+The Hub library retries requests and waits out rate limits, but behind a firewall it waits for minutes. So a request
+with a short timeout always goes first. If that gets no answer, this process asks only for what it can't do without,
+until `_OUTAGE_S` have passed.
 """
 
-import hashlib
 import logging
 import os
-import socket
+import re
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from functools import cache, partial
+from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal, TypeVar
+from urllib.parse import quote
 
-from raylm.errors import ON_EVERY_NODE, RunDirError
-from raylm.storage.files import get_user_cache
+from raylm.errors import ON_EVERY_NODE
+from raylm.storage.files import write_atomically
 from raylm.storage.urls import HUB_TIMEOUT_S
 
 if TYPE_CHECKING:
@@ -27,11 +28,18 @@ T = TypeVar("T")
 RepoType = Literal["model", "dataset"]
 
 _OUTAGE_S = 600
+_CONNECT_TIMEOUT_S = 3
+"""For requests that the cache can answer. It applies to each of the Hub's addresses in turn."""
 _RETRY_DELAYS_S = (1, 2, 4)
 _TRANSIENT_STATUSES = (408, 429, 500, 502, 503, 504)
-_LOGIN = f"A private or gated repository needs `hf auth login` or HF_TOKEN, and a mirror HF_ENDPOINT. {ON_EVERY_NODE}"
-_outages: dict[str, float] = {}
-"""When the Hub last failed to answer, by route. A marker file alone won't do, since the cache may be read-only."""
+_LOGIN = f"A private repository needs `hf auth login` or HF_TOKEN, and a mirror HF_ENDPOINT. {ON_EVERY_NODE}"
+_ADVICE = {401: _LOGIN, 403: _LOGIN, 429: "Wait a few minutes, or raise your rate limit with `hf auth login`"}
+_outages: dict[tuple[str, Path], float] = {}
+"""When the Hub last failed to answer, by endpoint and cache."""
+
+
+class GatedError(ConnectionError):
+    """A repository exists, but its owner hasn't granted access."""
 
 
 def resolve_revision(repository: str, kind: RepoType, revision: str | None) -> str:
@@ -40,24 +48,25 @@ def resolve_revision(repository: str, kind: RepoType, revision: str | None) -> s
     Raises:
         ConnectionError: The repository or revision is unknown or inaccessible.
     """
-    from huggingface_hub import HfApi, is_offline_mode
+    from huggingface_hub import is_offline_mode
 
     known = find_cached_commit(repository, kind, revision)
     if known and (known == revision or is_offline_mode()):
         return known
-    ask = partial(ask_for_commit, repository, kind, revision, is_needed=not known)
-    with as_connection_error():
+    with as_connection_error(repository, kind):
         try:
-            latest = ask() if known else retry_request(ask)
+            latest = ask_for_commit(repository, kind, revision, is_needed=not known)
         except Exception as error:
             if not known or _get_status(error) not in (None, *_TRANSIENT_STATUSES):
                 raise
             log_once("the Hugging Face Hub is unavailable, so cached models and datasets are used")
             return known
-        if known and known == latest:
-            return known
-        store = partial(HfApi().resolve_revision, repository, repo_type=kind, revision=revision)
-        return retry_request(store).resolved
+    if latest != known:  # the library only stores it after a request of its own, without a timeout or retries
+        reference = _locate_repository(repository, kind) / "refs" / (revision or "main")
+        with suppress(OSError):  # the cache may be read-only
+            reference.parent.mkdir(parents=True, exist_ok=True)
+            write_atomically(reference, latest)
+    return latest
 
 
 def find_cached_commit(repository: str, kind: RepoType, revision: str | None) -> str | None:
@@ -70,34 +79,37 @@ def find_cached_commit(repository: str, kind: RepoType, revision: str | None) ->
     return None
 
 
-def ask_for_commit(repository: str, kind: RepoType, revision: str | None, *, is_needed: bool) -> str | None:
-    """Makes one request with a short timeout, and passes on its errors. Fails at once during an outage, unless the
-    answer `is_needed`."""
-    from huggingface_hub import HfApi, constants, is_offline_mode
+def ask_for_commit(repository: str, kind: RepoType, revision: str | None, *, is_needed: bool) -> str:
+    """Asks with a short timeout, and passes on the errors. Only if the answer `is_needed` does it wait out rate limits
+    and server errors, or ask at all during an outage."""
+    from huggingface_hub import constants, is_offline_mode
+    from huggingface_hub.utils import (  # type: ignore[attr-defined]
+        build_hf_headers,
+        hf_raise_for_status,
+        http_backoff,
+        validate_repo_id,
+    )
 
-    route = f"{socket.gethostname()} {constants.ENDPOINT} {get_hub_cache()}"  # a login node may share the cache
-    with suppress(OSError, RunDirError):
-        _outages[route] = _locate_marker(route).stat().st_mtime
+    validate_repo_id(repository)
+    route = (constants.ENDPOINT, get_hub_cache())
     if not is_needed and time.time() < _outages.get(route, 0) + _OUTAGE_S:
         raise TimeoutError
     try:
-        commit = HfApi().repo_info(repository, repo_type=kind, revision=revision, timeout=HUB_TIMEOUT_S).sha
+        response = http_backoff(
+            "GET",
+            f"{constants.ENDPOINT}/api/{kind}s/{repository}/revision/{quote(revision or 'main', safe='')}",
+            headers=build_hf_headers(),
+            timeout=HUB_TIMEOUT_S if is_needed else (_CONNECT_TIMEOUT_S, HUB_TIMEOUT_S),
+            retry_on_exceptions=(),
+            retry_on_status_codes=_TRANSIENT_STATUSES if is_needed else (),
+        )
     except Exception as error:
-        if not (_get_status(error) or is_offline_mode() or isinstance(error, ValueError)):  # as for an invalid name
+        if not (_get_status(error) or is_offline_mode()):
             _outages[route] = time.time()
-            with suppress(OSError, RunDirError):
-                marker = _locate_marker(route)
-                marker.parent.mkdir(parents=True, exist_ok=True)
-                marker.touch()
         raise
-    if _outages.pop(route, None):
-        with suppress(OSError, RunDirError):
-            _locate_marker(route).unlink()
-    return commit
-
-
-def _locate_marker(route: str) -> Path:
-    return get_user_cache("hub-outages") / hashlib.sha256(route.encode()).hexdigest()[:16]
+    _outages.pop(route, None)
+    hf_raise_for_status(response)
+    return str(response.json()["sha"])
 
 
 def list_commit(repository: str, kind: RepoType, commit: str) -> dict[str, "RepoFile"]:
@@ -109,7 +121,7 @@ def list_commit(repository: str, kind: RepoType, commit: str) -> dict[str, "Repo
         return entries
     # Only a snapshot stores the listing. Fetching a file that's always there also proves access.
     pattern = "config.json" if kind == "model" else ".gitattributes"
-    with as_connection_error(), disable_progress_bars():
+    with as_connection_error(repository, kind), disable_progress_bars():
         retry_request(lambda: snapshot_download(repository, repo_type=kind, revision=commit, allow_patterns=pattern))
         listing = _locate_listing(repository, kind, commit)
         with suppress(OSError):  # the library makes it private, even in a shared cache
@@ -127,8 +139,12 @@ def find_cached_listing(repository: str, kind: RepoType, commit: str) -> dict[st
     return {}
 
 
+def _locate_repository(repository: str, kind: RepoType) -> Path:
+    return get_hub_cache() / f"{kind}s--{repository.replace('/', '--')}"
+
+
 def _locate_listing(repository: str, kind: RepoType, commit: str) -> Path:
-    return get_hub_cache() / f"{kind}s--{repository.replace('/', '--')}" / "trees" / f"{commit}.json"
+    return _locate_repository(repository, kind) / "trees" / f"{commit}.json"
 
 
 @cache
@@ -148,7 +164,7 @@ def read_range(repository: str, kind: RepoType, commit: str, name: str, start: i
     from huggingface_hub import constants, hf_hub_url
     from huggingface_hub.utils import build_hf_headers, http_stream_backoff  # type: ignore[attr-defined]
 
-    with as_connection_error():
+    with as_connection_error(repository, kind):
         address = hf_hub_url(repository, name, repo_type=kind, revision=commit)
         headers = {**build_hf_headers(), "Range": f"bytes={start}-{stop - 1}", "Accept-Encoding": "identity"}
         timeout_s = constants.HF_HUB_DOWNLOAD_TIMEOUT
@@ -175,14 +191,14 @@ def log_once(message: str) -> None:
 
 
 def retry_request(request: Callable[[], T]) -> T:
-    """Fills two gaps in the library's retries: server errors while resolving a revision, and those from the CDN."""
-    from huggingface_hub.errors import HfHubHTTPError, RevisionResolutionError
+    """Retries a download after a server error from the CDN, which the library doesn't."""
+    from huggingface_hub.errors import HfHubHTTPError
 
     for delay_s in _RETRY_DELAYS_S:
         try:
             return request()
-        except (HfHubHTTPError, RevisionResolutionError) as error:
-            if _get_status(error) not in _TRANSIENT_STATUSES:
+        except HfHubHTTPError as error:
+            if error.response.status_code < 500:
                 raise
             time.sleep(delay_s)
     return request()
@@ -194,12 +210,25 @@ def _get_status(error: BaseException) -> int | None:
 
 
 @contextmanager
-def as_connection_error() -> Iterator[None]:
-    """Replaces the client's errors, whose messages can contain a signed download URL."""
+def as_connection_error(repository: str, kind: RepoType) -> Iterator[None]:
+    """Replaces the client's errors, and edits its warnings, since both can contain a signed download URL."""
+    for module in ("file_download", "utils._http"):
+        logging.getLogger(f"huggingface_hub.{module}").addFilter(_hide_signatures)
     try:
         yield
     except Exception as error:  # the Hub library and its HTTP client have no common error class
-        raise ConnectionError(_describe_failure(error)) from None
+        response = getattr(error, "response", None)
+        if response is None or response.headers.get("X-Error-Code") != "GatedRepo":
+            raise ConnectionError(_describe_failure(error)) from None
+        page = f"https://huggingface.co/{'datasets/' if kind == 'dataset' else ''}{repository}"
+        login = f", then run `hf auth login` or set HF_TOKEN. {ON_EVERY_NODE}" if response.status_code == 401 else ""
+        raise GatedError(f"it's gated. Ask for access at {page}{login}") from None
+
+
+def _hide_signatures(record: logging.LogRecord) -> bool:
+    record.msg = re.sub(r"(://[^\s?]+)\?\S+", r"\1", record.getMessage())
+    record.args = ()
+    return True
 
 
 def _describe_failure(error: Exception) -> str:
@@ -210,7 +239,7 @@ def _describe_failure(error: Exception) -> str:
             f"it isn't in {get_hub_cache()}, and HF_HUB_OFFLINE is set. Run once without HF_HUB_OFFLINE to download it"
         )
     if status := _get_status(error):
-        return f"the Hub returned {status}" + (f". {_LOGIN}" if status in (401, 403) else "")
+        return f"the Hub returned {status}" + (f". {_ADVICE[status]}" if status in _ADVICE else "")
     if isinstance(error, OSError) and error.strerror:
         return f"{get_hub_cache()} can't be written ({error.strerror}). Set HF_HUB_CACHE to another folder"
     cause = type(error.__cause__ or error).__name__

@@ -159,10 +159,9 @@ def _fetch_file(url: str) -> str:
     """Returns a file's path in the cache, downloading it if necessary."""
     from huggingface_hub import hf_hub_download
 
-    with as_connection_error():
-        return retry_request(
-            lambda: hf_hub_download(*split_hub_url(url), repo_type="dataset", revision=get_commit(url))
-        )
+    repository, name = split_hub_url(url)
+    with as_connection_error(repository, "dataset"):
+        return retry_request(lambda: hf_hub_download(repository, name, repo_type="dataset", revision=get_commit(url)))
 
 
 def _read_range(url: str, start: int, stop: int) -> bytes:

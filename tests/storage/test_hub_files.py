@@ -107,6 +107,13 @@ def test_a_failed_stream_can_be_retried_and_shows_no_signature(hub: FakeHub, mon
     assert values_of(read("hf://org/rows")) == ROWS
 
 
+def test_a_gated_dataset_says_where_to_ask(hub: FakeHub) -> None:
+    hub.commit({"a.jsonl": LINES})
+    hub.is_gated = True
+    for _ in range(2):  # the second time, its listing is cached
+        assert "Ask for access at https://huggingface.co/datasets/org/rows" in stopped_by("hf://org/rows")
+
+
 def test_a_private_dataset_asks_for_a_token(hub: FakeHub, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HF_TOKEN", "hf_wrong")
     message = stopped_by("hf://org/rows")
@@ -136,7 +143,7 @@ def test_a_commit_is_listed_once_and_only_its_split_is_downloaded(hub: FakeHub, 
     commit = hub.commit({f"train/{name}": content, f"test/{name}": b"unused"})
     for source in ("hf://org/rows", "hf://org/rows", {"path": "hf://org/rows", "revision": commit}):
         assert values_of(read(source)) == rows
-    assert hub.requests == {"revision": 3, "tree": 1, "resolve": 2, "cdn": 1}  # .gitattributes is resolved too
+    assert hub.requests == {"revision": 2, "tree": 1, "resolve": 2, "cdn": 1}  # .gitattributes is resolved too
     assert hub.sent_bytes == len(content)
 
 

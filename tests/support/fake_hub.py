@@ -24,6 +24,8 @@ class FakeHub:
     commits: dict[str, dict[str, bytes]] = field(default_factory=dict)
     sent_bytes: int = 0
     is_cdn_down: bool = False
+    is_gated: bool = False
+    """Whether anyone can list the files, but nobody can download them."""
     ignores_ranges: bool = False
     is_silent: bool = False
     """Whether requests get no answer, as behind a firewall."""
@@ -33,7 +35,7 @@ class FakeHub:
     requests: Counter[str] = field(default_factory=Counter)
     """Requests by kind: revision, tree, resolve or cdn. The real Hub limits all but the last."""
     failures: dict[str, int] = field(default_factory=dict)
-    """The status with which the next request of a kind fails."""
+    """The status with which the next request of a kind fails. A 429 says that the limit resets in 200 s."""
 
     def commit(self, files: dict[str, bytes]) -> str:
         """Replaces the files on the main branch, and returns the new commit."""
@@ -55,10 +57,13 @@ class _Handler(BaseHTTPRequestHandler):
         elif self.hub.num_drops and "org/rows" in path:
             self.hub.num_drops -= 1
         elif status := self.hub.failures.pop(kind, None):
-            self._send(status)
+            self._send(status, headers={"RateLimit": '"api";r=0;t=200'} if status == 429 else None)
+        elif self.hub.is_gated and kind == "resolve":
+            status = 403 if self.headers["Authorization"] == f"Bearer {TOKEN}" else 401
+            self._send(status, headers={"X-Error-Code": "GatedRepo"})
         elif match := re.fullmatch(r"/cdn/.*?/resolve/(\w+)/(.+)", path):
             self._send_range(commits[match[1]][match[2]])
-        elif self.headers["Authorization"] != f"Bearer {TOKEN}":
+        elif self.headers["Authorization"] != f"Bearer {TOKEN}" and not self.hub.is_gated:
             self._send(401)
         elif match := re.fullmatch(r"/api/(?:datasets|models)/org/rows(?:/revision/(\w+))?", path):
             sha = list(commits)[-1] if match[1] in (None, "main") else match[1]
@@ -136,5 +141,4 @@ def serve_hub(cache: Path) -> Iterator[FakeHub]:
         patch.setattr(constants, "HF_HUB_OFFLINE", False)
         patch.setattr(constants, "HF_HUB_CACHE", str(cache))
         patch.setenv("HF_TOKEN", TOKEN)
-        patch.setattr("raylm.storage.hub_client.get_user_cache", cache.joinpath)
         yield Handler.hub

@@ -109,6 +109,8 @@ def is_complete_snapshot(model: str, folder: Path, need: Need) -> bool:
 
 
 def _explain_failure(model: str, revision: str | None, error: ConnectionError) -> ModelError:
+    if isinstance(error, hub_client.GatedError):
+        return ModelError(model, f"cannot be loaded: {error}.")
     option = [] if revision in (None, find_downloaded_commit(model)) else ["--revision", str(revision)]
     command = format_command(["hf", "download", model, *option])
     remedy = (
@@ -123,13 +125,9 @@ def _complete(model: str, folder: Path, need: Need) -> None:
     """Downloads the missing files. Raises ConnectionError only if the snapshot is unusable without them."""
     if is_complete_snapshot(model, folder, need):
         return
-    ask = partial(hub_client.ask_for_commit, model, "model", folder.name)
     try:
-        with hub_client.as_connection_error():
-            if _is_usable(model, folder, need):
-                ask(is_needed=False)
-            else:
-                hub_client.retry_request(partial(ask, is_needed=True))
+        with hub_client.as_connection_error(model, "model"):
+            hub_client.ask_for_commit(model, "model", folder.name, is_needed=not _is_usable(model, folder, need))
         names = hub_client.list_commit(model, "model", folder.name)
         _download(model, folder, _select_settings(names), is_quiet=True)  # with the index, which names the shards
         _download(model, folder, _select_weights(names, folder, need), is_quiet=False)
@@ -145,7 +143,7 @@ def _link_unchanged_weights(model: str, folder: Path, names: Collection[str]) ->
     """Adds the weights that are cached for another commit, so that the model still works offline after an update."""
     from huggingface_hub import hf_hub_download
 
-    with hub_client.as_connection_error():
+    with hub_client.as_connection_error(model, "model"):
         for name in _list_missing(folder, _select_weights(names, folder, "any weights")):
             is_known = any((snapshot / name).exists() for snapshot in folder.parent.iterdir())
             if is_known and hf_hub_download(model, name, revision=folder.name, dry_run=True).is_cached:
@@ -192,7 +190,7 @@ def _download(model: str, folder: Path, names: list[str], *, is_quiet: bool) -> 
 
     downloads = [partial(hf_hub_download, model, name, revision=folder.name) for name in _list_missing(folder, names)]
     bars = disable_progress_bars() if is_quiet else nullcontext()
-    with hub_client.as_connection_error(), bars, ThreadPoolExecutor(_NUM_THREADS) as pool:
+    with hub_client.as_connection_error(model, "model"), bars, ThreadPoolExecutor(_NUM_THREADS) as pool:
         list(pool.map(hub_client.retry_request, downloads))
 
 

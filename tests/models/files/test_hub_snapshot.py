@@ -6,9 +6,10 @@ import re
 import shutil
 from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
-from huggingface_hub import snapshot_download
+from huggingface_hub import HfApi, snapshot_download
 from PIL import Image
 
 import raylm
@@ -20,7 +21,7 @@ from raylm.config.serving import ServeConfig
 from raylm.config.shared import ModelConfig
 from raylm.config.train import TrainConfig
 from raylm.engines.speculative import fetch_draft, make_speculative_config
-from raylm.errors import ModelError, RunDirError
+from raylm.errors import ModelError
 from raylm.inference.checks import check_engine
 from raylm.models.files.download import fetch_model
 from raylm.models.files.hub_snapshot import resolve_commit
@@ -179,13 +180,54 @@ def test_whoever_can_read_a_model_can_read_its_listing(hub: FakeHub) -> None:
     assert (folder.parents[1] / f"trees/{commit}.json").stat().st_mode == (folder / "config.json").stat().st_mode
 
 
-def test_an_unwritable_user_cache_is_no_outage(hub: FakeHub, monkeypatch: pytest.MonkeyPatch) -> None:
-    def refuse(kind: str) -> Path:
-        raise RunDirError(kind, "is read-only.")
+@pytest.mark.parametrize("kind", ["revision", "tree", "resolve", "cdn"])
+def test_a_rate_limit_is_waited_out_and_shows_no_signature(
+    hub: FakeHub, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, kind: str
+) -> None:
+    waits_s: list[float] = []
 
-    monkeypatch.setattr(hub_client, "get_user_cache", refuse)
-    commit = hub.commit(SETTINGS)
+    def wait(seconds: float) -> None:
+        waits_s.append(seconds)
+        hub.failures = {}
+
+    class LastingFailures(dict[str, int]):
+        pop = dict.get  # type: ignore[assignment]
+
+    monkeypatch.setattr("huggingface_hub.utils._http.time", SimpleNamespace(sleep=wait))
+    monkeypatch.setattr(logging.getLogger("huggingface_hub"), "handlers", [caplog.handler])
+    hub.commit(SETTINGS | SHARDS)
+    hub.failures = LastingFailures({kind: 429})
+    with caplog.at_level(logging.WARNING, "huggingface_hub"):
+        assert list_names(fetch_model(MODEL, weights=True)) == {*SETTINGS, *SHARDS}
+    assert waits_s == [201]
+    assert "429" in caplog.text
+    assert "signature" not in caplog.text
+
+
+def test_a_cached_model_does_not_wait_for_a_rate_limit(hub: FakeHub) -> None:
+    commit = hub.commit(SETTINGS | SHARDS)
+    fetch_model(MODEL, weights=True)
+    hub.requests.clear()
+    hub.failures["revision"] = 429
     assert resolve_commit(MODEL) == commit
+    assert hub.requests == {"revision": 1}
+
+
+def test_the_library_finds_the_commit_that_raylm_resolved(hub: FakeHub) -> None:
+    for _ in range(2):
+        commit = hub.commit(SETTINGS)
+        assert resolve_commit(MODEL) == commit
+        assert HfApi().resolve_revision(MODEL, local_files_only=True).resolved == commit
+
+
+def test_a_gated_model_says_where_to_ask(hub: FakeHub, monkeypatch: pytest.MonkeyPatch) -> None:
+    hub.commit(SETTINGS)
+    hub.is_gated = True
+    with pytest.raises(ModelError, match=r"gated\. Ask for access at https://huggingface\.co/org/rows\.$"):
+        load_model_config(ModelConfig(path=MODEL))
+    monkeypatch.setenv("HF_TOKEN", "hf_other")
+    with pytest.raises(ModelError, match=r"Ask for access at \S+, then run `hf auth login`"):
+        load_model_config(ModelConfig(path=MODEL))
 
 
 @pytest.mark.parametrize(
@@ -216,7 +258,7 @@ def test_a_partial_snapshot_gets_the_download_command_until_the_hub_is_back(
     assert missing in list_names(fetch_model(MODEL, weights=missing in SHARDS))
 
 
-def test_a_node_s_processes_share_one_timeout(
+def test_a_process_waits_for_a_silent_hub_once(
     hub: FakeHub, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     commit = hub.commit(SETTINGS | SHARDS)
@@ -224,7 +266,6 @@ def test_a_node_s_processes_share_one_timeout(
     with monkeypatch.context() as patch, caplog.at_level(logging.INFO, hub_client.__name__):
         silence(hub, patch)
         for _ in range(3):
-            hub_client._outages.clear()  # as in a new process
             assert resolve_commit(MODEL) == commit
             assert fetch_model(MODEL, commit, weights=True) == folder
     assert hub.requests.total() <= 1
@@ -234,7 +275,7 @@ def test_a_node_s_processes_share_one_timeout(
     assert "LICENSE" in list_names(fetch_model(MODEL, commit, weights=True))
 
 
-def test_misspelled_gated_and_private_models_say_why(hub: FakeHub, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_misspelled_forbidden_and_private_models_say_why(hub: FakeHub, monkeypatch: pytest.MonkeyPatch) -> None:
     hub.commit(SETTINGS)
     with pytest.raises(ModelError, match=r"org/typo: .*404.*ORG/NAME"):
         load_model_config(ModelConfig(path="org/typo"))
