@@ -62,7 +62,7 @@ def resolve_revision(repository: str, kind: RepoType, revision: str | None) -> s
             log_once("the Hugging Face Hub is unavailable, so cached models and datasets are used")
             return known
     if latest != known:  # the library only stores it after a request of its own, without a timeout or retries
-        reference = _locate_repository(repository, kind) / "refs" / (revision or "main")
+        reference = locate_repository(repository, kind) / "refs" / (revision or "main")
         with suppress(OSError):  # the cache may be read-only
             reference.parent.mkdir(parents=True, exist_ok=True)
             write_atomically(reference, latest)
@@ -139,12 +139,13 @@ def find_cached_listing(repository: str, kind: RepoType, commit: str) -> dict[st
     return {}
 
 
-def _locate_repository(repository: str, kind: RepoType) -> Path:
-    return get_hub_cache() / f"{kind}s--{repository.replace('/', '--')}"
+def locate_repository(repository: str, kind: RepoType, cache: str | None = None) -> Path:
+    """Returns a model's or dataset's folder in the cache, which may not exist."""
+    return Path(cache or get_hub_cache(), f"{kind}s--{repository.replace('/', '--')}").absolute()
 
 
 def _locate_listing(repository: str, kind: RepoType, commit: str) -> Path:
-    return _locate_repository(repository, kind) / "trees" / f"{commit}.json"
+    return locate_repository(repository, kind) / "trees" / f"{commit}.json"
 
 
 @cache

@@ -23,10 +23,10 @@ from raylm.models.files.hub_snapshot import (
     has_only_pickles,
     is_hub_id,
     list_snapshot,
-    locate_repository,
 )
 from raylm.storage.files import get_user_cache
 from raylm.storage.filesystem import ARROW_SCHEMES, format_path, get_scheme
+from raylm.storage.hub_client import locate_repository
 from raylm.storage.locks import lock_file, work_folder
 from raylm.storage.remote_path import RemotePath, copy_file, read_file_version
 from raylm.storage.urls import hide_secrets
@@ -111,7 +111,7 @@ def open_model_uri(uri: str) -> RemotePath:
 def watch_hub_download(model: str, cache: str | None = None) -> AbstractContextManager[None]:
     """Within the block, reports how much of a Hub model has been downloaded. It watches the cache, because another
     process may be downloading. Reports nothing for a folder or URI."""
-    return _watch_download(model, locate_repository(model, cache) / "blobs")
+    return _watch_download(model, locate_repository(model, "model", cache) / "blobs")
 
 
 def _watch_download(name: str, folder: Path) -> AbstractContextManager[None]:

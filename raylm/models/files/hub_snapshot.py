@@ -74,17 +74,12 @@ def find_downloaded_commit(model: str, revision: str | None = None) -> str | Non
     return commit or revision
 
 
-def locate_repository(model: str, cache: str | None = None) -> Path:
-    """Returns a Hub model's folder in the cache, which may not exist."""
-    return Path(cache or hub_client.get_hub_cache(), f"models--{model.replace('/', '--')}").absolute()
-
-
 def fetch_snapshot(model: str, revision: str | None, need: Need) -> Path:
     """Returns a Hub model's snapshot. Raises ModelError if what's needed is neither cached nor downloadable."""
     try:
         commit = hub_client.find_cached_commit(model, "model", revision)
         commit = commit or hub_client.resolve_revision(model, "model", revision)
-        folder = locate_repository(model) / "snapshots" / commit
+        folder = hub_client.locate_repository(model, "model") / "snapshots" / commit
         _complete(model, folder, need)
     except ConnectionError as error:
         raise _explain_failure(model, revision, error) from None
