@@ -114,7 +114,7 @@ def measure_weight_rms(model: str, revision: str | None = None) -> float | None:
         ModelError: They can't be reached. A guess would make the default learning rate depend on the network.
     """
     try:
-        rows = _locate_rows(_find_weight_files(model, revision, is_needed=True))
+        rows = _locate_rows(_find_weight_files(model, revision))
         matrices = [row for name, row in sorted(rows.items()) if _LAYER_WEIGHT.search(name) and row.is_matrix]
         count = min(_NUM_MEASURED, len(matrices))
         sample = _read_rows([matrices[index * len(matrices) // count] for index in range(count)])
@@ -164,7 +164,7 @@ def read_matrix_rows(
     return rows[[ordered.index(index) for index in indices]].float()
 
 
-def _find_weight_files(model: str, revision: str | None, *, is_needed: bool = False) -> Sequence[AnyPath | _HubFile]:
+def _find_weight_files(model: str, revision: str | None) -> Sequence[AnyPath | _HubFile]:
     folder = Path(fetch_model(model, revision, weights=False))
     names = name_weight_files(folder)
     if get_scheme(model):
@@ -172,7 +172,7 @@ def _find_weight_files(model: str, revision: str | None, *, is_needed: bool = Fa
     if not is_hub_id(model) or all((folder / name).is_file() for name in names):
         return [folder / name for name in names]
     with as_connection_error(model, "model"):
-        ask_for_commit(model, "model", folder.name, is_needed=is_needed)  # fails quickly without a network
+        ask_for_commit(model, "model", folder.name, is_needed=True)  # fails quickly without a network
     return [_HubFile(model, folder.name, name) for name in names]
 
 
