@@ -29,6 +29,7 @@ os.environ.pop("HF_HUB_CACHE", None)
 import pytest
 
 from raylm.cluster.connection import connect_to_ray
+from raylm.storage import retries
 from raylm.storage.remote_path import AnyPath, RemotePath
 from tests.support.conversations import WriteDataset, write_conversations
 from tests.support.fake_hub import FakeHub, cache_placeholders, serve_hub
@@ -101,6 +102,14 @@ def no_ray_in_fast_tests(request: pytest.FixtureRequest) -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:  # not the fixture, which tests may undo
         if suite_of(request.node) in ("fast", "lint"):
             patch.setattr("raylm.cluster.connection.start_local_ray", refuse)
+        yield
+
+
+@pytest.fixture(autouse=True)
+def short_storage_retries() -> Iterator[None]:
+    """Shortens the waits for object storage in this process, and forgets which buckets have answered."""
+    delays = (0.01,) * len(retries.RETRY_DELAYS_S)
+    with mock.patch.multiple(retries, RETRY_DELAYS_S=delays, _probes={}, _given_up=set()):
         yield
 
 

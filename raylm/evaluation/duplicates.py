@@ -17,7 +17,7 @@ from raylm.evaluation.statistics import METRICS, MIN_ROWS
 from raylm.evaluation.training_rows import convert_questions, convert_rows, search_training_rows
 from raylm.models.resolved import Ancestor
 from raylm.storage.filesystem import format_path
-from raylm.storage.remote_path import AnyPath, retry, write_file
+from raylm.storage.remote_path import AnyPath, write_file
 from raylm.stored.reader import Stored
 
 DUPLICATES_FILE = "near-duplicates.json"
@@ -80,7 +80,7 @@ def store_near_duplicates(
     config: EvaluateConfig, runs: Sequence[Ancestor], jobs: Sequence[Job], folder: AnyPath
 ) -> None:
     """Searches every stage's training data for each job's rows, unless the results in `folder` were already checked."""
-    stored = retry(_read_stored, folder)
+    stored = _read_stored(folder)
     pending = {}
     for job in jobs:
         if job.name not in stored or any(found.problem for _, found in stored[job.name]):
@@ -91,7 +91,7 @@ def store_near_duplicates(
     searches = [(format_path(run.location), search_training_rows(run, pending, config.cluster_address)) for run in runs]
     for name in pending:
         stored[name] = [(location, found[name]) for location, found in searches]
-    retry(write_file, folder / DUPLICATES_FILE, _DUPLICATES.adapter.dump_json(stored))
+    write_file(folder / DUPLICATES_FILE, _DUPLICATES.adapter.dump_json(stored))
 
 
 def read_near_duplicates(folders: Mapping[str, AnyPath], models: Mapping[str, Results]) -> DuplicatesByTask:
@@ -101,7 +101,7 @@ def read_near_duplicates(folders: Mapping[str, AnyPath], models: Mapping[str, Re
     """
     rows: DuplicatesByTask = {}
     for model, folder in folders.items():
-        for task, entry in retry(_read_stored, folder).items():
+        for task, entry in _read_stored(folder).items():
             if all(task in results for results in models.values()):
                 for index, (location, duplicates) in enumerate(entry):
                     label = f"{location}, an earlier stage of {model}" if index else model

@@ -4,7 +4,7 @@ import re
 from contextlib import suppress
 from pathlib import Path
 
-from raylm.storage.remote_path import AnyPath, retry, write_file
+from raylm.storage.remote_path import AnyPath, write_file
 
 BEST = "best"
 _TRIAL = re.compile(r"trials/\d+")
@@ -18,7 +18,7 @@ def link_best(sweep: AnyPath, trial: str) -> None:
         with suppress(OSError):  # Google Drive and mounted buckets have no symlinks
             link.symlink_to(trial)
             return
-    retry(write_file, link, trial.encode())
+    write_file(link, trial.encode())
 
 
 def follow_best(path: AnyPath) -> AnyPath:

@@ -17,7 +17,7 @@ from raylm.models.files.download import MODEL_CONFIGS
 from raylm.storage.files import get_user_cache
 from raylm.storage.filesystem import RUN_SCHEMES, format_path, get_scheme
 from raylm.storage.locks import work_folder
-from raylm.storage.remote_path import AnyPath, RemotePath, copy_file, list_names, retry
+from raylm.storage.remote_path import AnyPath, RemotePath, copy_file, list_names
 from raylm.storage.urls import hide_secrets, to_local_path
 
 
@@ -63,7 +63,7 @@ def stage_output(target: AnyPath, *, may_exist: bool = False) -> Iterator[Path]:
         staged.parent.mkdir()
         yield staged
         try:
-            if not may_exist and retry(is_occupied, target):
+            if not may_exist and is_occupied(target):
                 raise StorageError(str(target), "has files that this command must not replace.")
             upload_output(staged, target)
         except StorageError as error:
@@ -83,14 +83,14 @@ def upload_output(source: Path, target: RemotePath, check: Callable[[], None] = 
         return
     files = [path for path in source.rglob("*") if path.is_file() and path.name != IGNORE_FILE]
     for file in sorted(files, key=lambda path: path.name in MODEL_CONFIGS):
-        retry(check)
+        check()
         _upload_file(file, target / file.relative_to(source).as_posix())
 
 
 def _upload_file(file: Path, target: RemotePath) -> None:
-    earlier = retry(target.read_version) if retry(target.is_file) else None
+    earlier = target.read_version() if target.is_file() else None
     try:
-        retry(copy_file, file, target)
+        copy_file(file, target)
     except BaseException:
         # Arrow can't abort an upload, and publishes what it has so far.
         if target.is_file() and target.read_version() != earlier:

@@ -31,9 +31,9 @@ from raylm.storage.remote_path import (
     copy_file,
     delete_path,
     parse_path,
-    retry,
     to_location,
 )
+from raylm.storage.retries import check_before_writes, fail_fast
 from raylm.utils.threads import map_in_threads
 
 logger = logging.getLogger(__name__)
@@ -127,6 +127,7 @@ def keep_history_stored(run: RunDir) -> Iterator[None]:
         write_atomically(run.alive, str(0 if ended.is_set() else time.time()))
         upload_history(run)
 
+    @fail_fast()
     def try_upload() -> None:
         try:
             upload()
@@ -137,13 +138,13 @@ def keep_history_stored(run: RunDir) -> Iterator[None]:
         while not ended.wait(_INTERVAL_S):
             try_upload()
 
-    retry(upload)
+    upload()
     thread = threading.Thread(target=repeat, name="raylm-history", daemon=True)
     thread.start()
     finish = try_upload
     try:
         yield
-        finish = partial(retry, upload)
+        finish = upload
     finally:
         ended.set()
         thread.join()
@@ -162,7 +163,7 @@ def upload_history(run: RunDir) -> None:
     store = run.store
 
     def upload(name: str) -> None:
-        with suppress(FileNotFoundError):  # it was just deleted
+        with suppress(FileNotFoundError), check_before_writes(partial(check_ownership, run)):  # it may be deleted
             (store / name).write_bytes((run.path / name).read_bytes())
 
     with lock_file(run.path / f"{_VERSIONS_FILE}.lock", wait_s=math.inf):
@@ -180,10 +181,10 @@ def store_model(run: RunDir, folder: Path) -> str:
     """Moves an exported model or adapter to the run's storage, and returns where it is."""
     target = run.store / folder.name
     if isinstance(target, RemotePath):
-        retry(check_ownership, run)
-        retry(delete_model, target)
+        check_ownership(run)
+        delete_model(target)
         for file in (folder / "README.md", *list_licenses(folder)):
-            if retry((target / file.name).is_file):  # the user has written it
+            if (target / file.name).is_file():  # the user has written it
                 delete_path(file)
         upload_output(folder, target, partial(check_ownership, run))
         delete_path(folder)

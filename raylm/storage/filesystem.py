@@ -1,7 +1,7 @@
 """Parses storage URLs, connects to object storage for `RemotePath`, and describes I/O errors.
 
 Credentials come from the environment, never from a URL, because URLs appear in logs and run directories. Keys
-are not percent-decoded. Options of the file system follow `?` (`endpoint_override`, `scheme` and `region` for s3).
+are not percent-decoded. Options of the file system follow `?` (for s3, those in `_S3_OPTIONS`).
 """
 
 import os
@@ -30,10 +30,12 @@ BUFFER_BYTES = 8 * 2**20
 CONNECT_S = 5
 _ATTEMPTS = 3
 _RESPONSE_S = 10
+_SLOW_RESPONSE_S = 600
+"""S3 can take minutes to join the parts of a large upload."""
 _GOOGLE_RETRIES_S = 30
 _REUSE_S = 30.0
 """How long new paths get the same client, and so how long an edited credentials file can go unnoticed."""
-_S3_OPTIONS = ("endpoint_override", "region", "scheme")
+_S3_OPTIONS = ("endpoint_override", "region", "scheme", "force_virtual_addressing")
 COMPRESSIONS = {".gz": "gzip", ".zst": "zstd", ".bz2": "bz2"}
 
 
@@ -97,8 +99,11 @@ def _escape_key(key: str) -> str:
     return key.replace("?", "%3F")
 
 
-def resolve_filesystem(path: str) -> "tuple[FileSystem, str]":
+def resolve_filesystem(path: str, *, is_slow: bool = False) -> "tuple[FileSystem, str]":
     """Returns a URL's Arrow file system, and the path within it.
+
+    Args:
+        is_slow: Whether a response may take minutes.
 
     Raises:
         DataError: The URL contains a password or was saved without its query, or Arrow can't open the file system.
@@ -110,7 +115,7 @@ def resolve_filesystem(path: str) -> "tuple[FileSystem, str]":
     url = f"{get_scheme(path)}://{bucket}" + (f"?{options}" if options else "")
     environment = frozenset((name, os.getenv(name)) for name in os.environ)  # `items` fails if a thread deletes one
     try:
-        system, root = _connect(url, (os.getpid(), environment, time.monotonic() // _REUSE_S))
+        system, root = _connect(url, is_slow, (os.getpid(), environment, time.monotonic() // _REUSE_S))
     except (OSError, ValueError, NotImplementedError) as error:  # the last: missing in this build of Arrow
         problem = describe_io_error(error).replace(url, format_path(url))
         raise DataError(format_path(path), f"cannot be reached: {problem}.", "Check the URL.") from None
@@ -127,16 +132,16 @@ def read_s3_endpoint() -> dict[str, str]:
 
 
 @lru_cache(maxsize=16)
-def _connect(url: str, validity: Hashable) -> "tuple[FileSystem, str]":
+def _connect(url: str, is_slow: bool, validity: Hashable) -> "tuple[FileSystem, str]":
     """Returns a bucket's file system and its root. Each new client looks up credentials and opens connections, so it's
     reused while `validity` stays the same. A forked process mustn't use its parent's connections."""
     from pyarrow import fs
 
     bucket, _, options = split_url(url)
-    return (_open_s3(bucket, options), bucket) if get_scheme(url) == "s3" else fs.FileSystem.from_uri(url)
+    return (_open_s3(bucket, options, is_slow), bucket) if get_scheme(url) == "s3" else fs.FileSystem.from_uri(url)
 
 
-def _open_s3(bucket: str, options: str) -> "FileSystem":
+def _open_s3(bucket: str, options: str, is_slow: bool) -> "FileSystem":
     """Returns an S3 file system with short timeouts. `from_uri` would wait 100 seconds for an endpoint that does not
     respond."""
     from pyarrow import fs
@@ -147,13 +152,25 @@ def _open_s3(bucket: str, options: str) -> "FileSystem":
     if "endpoint_override" not in settings:
         settings = read_s3_endpoint() | settings
     if "endpoint_override" not in settings and "region" not in settings:
-        settings["region"] = fs.resolve_s3_region(bucket)
+        settings["region"] = _find_region(bucket)
+    is_virtual = settings.pop("force_virtual_addressing", "false").lower()
+    if is_virtual not in ("true", "false"):
+        raise ValueError("force_virtual_addressing must be true or false")
     return fs.S3FileSystem(
         **settings,
+        force_virtual_addressing=is_virtual == "true",
         connect_timeout=CONNECT_S,
-        request_timeout=_RESPONSE_S,
+        request_timeout=_SLOW_RESPONSE_S if is_slow else _RESPONSE_S,
         retry_strategy=fs.AwsStandardS3RetryStrategy(max_attempts=_ATTEMPTS),
     )
+
+
+@lru_cache
+def _find_region(bucket: str) -> str:
+    """Asks only once, so that a new client can be made during an outage."""
+    from pyarrow import fs
+
+    return str(fs.resolve_s3_region(bucket))
 
 
 @contextmanager

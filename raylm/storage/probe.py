@@ -7,6 +7,7 @@ from contextlib import contextmanager
 
 from raylm.errors import StorageError, join_names
 from raylm.storage.remote_path import delete_path, list_names, make_folder, parse_path, to_location
+from raylm.storage.retries import fail_fast
 
 _DRIVER_FILE = "driver"
 
@@ -23,6 +24,7 @@ def open_probe(location: str) -> Iterator[str]:
         delete_path(probe)
 
 
+@fail_fast()
 def use_probe(location: str) -> None:
     """Lists and reads the driver's file, then writes and deletes another. Raises StorageError, or OSError on a disk."""
     probe = parse_path(location)

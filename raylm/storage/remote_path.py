@@ -1,5 +1,6 @@
 """A path in object storage with the methods of `pathlib.Path` that raylm uses, so the same code handles both.
-Runs, datasets and caches all go through it, and it hides the differences between providers.
+Runs, datasets and caches all go through it, and it hides the differences between providers. Every request is
+repeated if it fails (retries.py), so callers never retry.
 
 A missing file raises FileNotFoundError, as it does on disk. Any other failure raises StorageError, which is not an
 OSError, so an outage is never mistaken for a missing or incomplete file.
@@ -7,22 +8,25 @@ OSError, so an outage is never mistaken for a missing or incomplete file.
 
 import errno
 import fnmatch
-import logging
+import io
+import itertools
 import os
 import posixpath
 import re
 import shutil
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, BinaryIO, Literal, TypeVar
+from typing import TYPE_CHECKING, BinaryIO, Literal, TypeVar, cast
 
 from raylm.errors import DataError, StorageError
 from raylm.storage.files import write_atomically
 from raylm.storage.filesystem import (
     ARROW_SCHEMES,
+    BUFFER_BYTES,
     describe_io_error,
     format_path,
     get_basename,
@@ -32,23 +36,24 @@ from raylm.storage.filesystem import (
     resolve_filesystem,
     with_key,
 )
+from raylm.storage.retries import send, write_check
 from raylm.storage.urls import to_local_path
 
 if TYPE_CHECKING:
+    from _typeshed import WriteableBuffer
     from pyarrow import NativeFile
     from pyarrow.fs import FileInfo, FileSystem
 
-logger = logging.getLogger(__name__)
-
-RETRY_DELAYS_S = (1, 2, 4, 8, 15, 30, 60, 60, 60, 60)
 CHUNK_BYTES = 64 * 2**20
-"""How much is transferred at a time. Writers flush after each chunk, or Arrow would queue a whole file in memory."""
+"""How much is transferred at a time."""
 
 _SETTLED_S = 60
 _settled_versions: dict[tuple[str, int, int], str] = {}
 """(URL, size, modification time) -> version, for objects too old to be replaced without getting a new time."""
 
 T = TypeVar("T")
+Chunks = Callable[[], Iterable[bytes | memoryview]]
+"""Returns a file's content from its start, each time it's called."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,13 +98,11 @@ class RemotePath:
 
     def is_file(self) -> bool:
         """Returns whether there's a file at this path."""
-        with self._explain_errors("read"):
-            return bool(self._filesystem.get_file_info(self._path).is_file)
+        return bool(self._read(self._request_info).is_file)
 
     def is_dir(self) -> bool:
         """Returns whether there's a folder at this path."""
-        with self._explain_errors("read"):
-            return bool(self._filesystem.get_file_info(self._path).type.name == "Directory")
+        return bool(self._read(self._request_info).type.name == "Directory")
 
     def is_symlink(self) -> bool:
         """Returns False: object storage has no links."""
@@ -139,34 +142,32 @@ class RemotePath:
 
     def read_version(self) -> str:
         """Returns a string that changes with the file's content: its ETag, or else its size and time."""
-        with self._explain_errors("read"), self.open_reader() as stream:
-            for name, value in stream.metadata().items():
-                if name.lower() == "etag":
-                    return str(value)
+        with self._read(self._request_file) as file:
+            if etag := _find_etag(file):
+                return etag
         info = self._read_info()
         return f"{info.size}:{info.mtime_ns}"
 
-    def open_reader(self) -> "NativeFile":
+    def open_reader(self) -> io.RawIOBase:
         """Returns a seekable file for the caller to close. Unlike with `open`, a failed read raises OSError."""
-        with self._explain_errors("read"):
-            return self._filesystem.open_input_file(self._path)
+        return _Reader(self, self._read(self._request_file))
 
     @contextmanager
-    def open(self, mode: Literal["rb", "wb"]) -> Iterator[BinaryIO]:
-        """Opens the file. New content becomes visible when the block ends."""
-        if mode == "rb":
-            with self._explain_errors("read"), self.open_reader() as file:
-                yield file
-        else:
-            with self._explain_errors("written"), self._filesystem.open_output_stream(self._path, None) as file:
-                yield file
+    def open(self, mode: Literal["rb"]) -> Iterator[BinaryIO]:
+        """Opens the file for reading. An upload can't continue after a failure, so it takes `write_chunks`."""
+        with self._explain_errors("read"), self.open_reader() as file:
+            yield cast(BinaryIO, file)
 
     def read_bytes(self, start: int = 0, count: int | None = None) -> bytes:
         """Returns the file's content, or `count` bytes from `start` on."""
-        with self.open("rb") as file:
-            if start:  # on Google Cloud, every seek is a request
-                file.seek(start)
-            return file.read() if count is None else file.read(count)
+
+        def download() -> bytes:
+            with self._request_file() as file:
+                if start:  # on Google Cloud, every seek is a request
+                    file.seek(start)
+                return bytes(file.read(count))
+
+        return self._read(download)
 
     def read_text(self) -> str:
         """Returns the file's content as text."""
@@ -174,26 +175,66 @@ class RemotePath:
 
     def write_bytes(self, data: bytes) -> None:
         """Replaces the file's content."""
-        with self.open("wb") as file:
-            file.write(data)
+        self.write_chunks(lambda: [data])
+
+    def write_chunks(self, chunks: Chunks) -> None:
+        """Replaces the file's content. After a failure, a part of it may be visible."""
+
+        def upload() -> None:
+            batches = _join_chunks(chunks())
+            batch = next(batches)
+            system = self._filesystem if len(batch) < BUFFER_BYTES else resolve_filesystem(self.url, is_slow=True)[0]
+            with system.open_output_stream(self._path, None) as file:
+                file.write(batch)
+                for batch in batches:
+                    file.flush()  # or Arrow would queue the whole file in memory
+                    file.write(batch)
+
+        self._change("written", upload)
 
     def replace(self, target: "RemotePath") -> None:
         """Moves the file within its bucket."""
-        with target._explain_errors("written"):
-            self._filesystem.move(self._path, target._path)
+        tries = itertools.count()
+
+        def move() -> None:
+            if next(tries) == 0 or self._request_info().is_file:  # a try can fail after it has moved the file
+                self._filesystem.move(self._path, target._path)
+
+        target._change("written", move)
 
     def delete(self) -> None:
         """Deletes the file or folder, if it exists."""
-        with self._explain_errors("deleted"), suppress(FileNotFoundError):
-            info = self._filesystem.get_file_info(self._path)
-            if info.is_file:
-                self._filesystem.delete_file(self._path)
-            elif info.type.name == "Directory":
-                self._filesystem.delete_dir(self._path)
+
+        def remove() -> None:
+            with suppress(FileNotFoundError):
+                info = self._request_info()
+                if info.is_file:
+                    self._filesystem.delete_file(self._path)
+                elif info.type.name == "Directory":
+                    self._filesystem.delete_dir(self._path)
+
+        self._change("deleted", remove)
+
+    def _read(self, request: Callable[[], T]) -> T:
+        with self._explain_errors("read"):
+            return send(self.url, request, self._request_info)
+
+    def _change(self, action: str, request: Callable[[], None]) -> None:
+        def check_and_request() -> None:
+            write_check.get()()
+            request()
+
+        with self._explain_errors(action):
+            send(self.url, check_and_request, self._request_info)
+
+    def _request_info(self) -> "FileInfo":
+        return self._filesystem.get_file_info(self._path)
+
+    def _request_file(self) -> "NativeFile":
+        return self._filesystem.open_input_file(self._path)
 
     def _read_info(self) -> "FileInfo":
-        with self._explain_errors("read"):
-            info = self._filesystem.get_file_info(self._path)
+        info = self._read(self._request_info)
         if not info.is_file:
             raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), str(self))
         return info
@@ -217,8 +258,7 @@ class RemotePath:
         from pyarrow.fs import FileSelector
 
         selector = FileSelector(self._path, allow_not_found=True, recursive=recursive)
-        with self._explain_errors("read"):
-            return list(self._filesystem.get_file_info(selector))
+        return list(self._read(partial(self._filesystem.get_file_info, selector)))
 
     @contextmanager
     def _explain_errors(self, action: str) -> Iterator[None]:
@@ -232,6 +272,77 @@ class RemotePath:
                 cause = OSError("there is no such bucket or file")
             problem = f"cannot be {action}: {describe_io_error(cause)}."
             raise StorageError(str(self), problem, "Check the URI, the credentials and the connection.") from cause
+
+
+class _Reader(io.RawIOBase):
+    """An open object. After a failure, it's opened again and read from the same position."""
+
+    def __init__(self, path: RemotePath, file: "NativeFile") -> None:
+        self._path = path
+        self._file = file
+        self._etag = _find_etag(file)
+        self._size: int = file.size()
+        self._position = 0
+        self._has_failed = False
+
+    def readable(self) -> bool:
+        return True
+
+    def seekable(self) -> bool:
+        return True
+
+    def seek(self, offset: int, whence: int = io.SEEK_SET) -> int:
+        origins = {io.SEEK_SET: 0, io.SEEK_CUR: self._position, io.SEEK_END: self._size}
+        self._position = max(0, origins[whence] + offset)
+        return self._position
+
+    def read(self, size: int = -1) -> bytes:
+        count = self._size - self._position if size < 0 else min(size, self._size - self._position)
+        if count <= 0:
+            return b""
+        data = send(self._path.url, partial(self._download, count), self._path._request_info)
+        self._position += len(data)
+        return data
+
+    def readall(self) -> bytes:
+        return self.read()
+
+    def readinto(self, buffer: "WriteableBuffer") -> int:
+        target = memoryview(buffer).cast("B")
+        data = self.read(len(target))
+        target[: len(data)] = data
+        return len(data)
+
+    def close(self) -> None:
+        self._file.close()
+        super().close()
+
+    def _download(self, count: int) -> bytes:
+        if self._has_failed:
+            self._file = self._path._request_file()
+            if _find_etag(self._file) != self._etag:
+                raise OSError("it was replaced while it was being read")
+        self._has_failed = True
+        if self._file.tell() != self._position:  # on Google Cloud, every seek is a request
+            self._file.seek(self._position)
+        data: bytes = self._file.read(count)
+        self._has_failed = False
+        return data
+
+
+def _find_etag(file: "NativeFile") -> str | None:
+    return next((str(value) for name, value in file.metadata().items() if name.lower() == "etag"), None)
+
+
+def _join_chunks(chunks: Iterable[bytes | memoryview]) -> Iterator[bytearray]:
+    """Yields at least one batch. On Google Cloud, every write is a request."""
+    batch = bytearray()
+    for chunk in chunks:
+        if len(batch) >= CHUNK_BYTES:
+            yield batch
+            batch = bytearray()
+        batch += chunk
+    yield batch
 
 
 AnyPath = Path | RemotePath
@@ -286,6 +397,15 @@ def write_file(file: AnyPath, data: bytes) -> None:
         write_atomically(file, data)
 
 
+def write_chunks(file: AnyPath, chunks: Chunks) -> None:
+    """Writes a file that needn't fit in memory."""
+    if isinstance(file, RemotePath):
+        file.write_chunks(chunks)
+    else:
+        with file.open("wb") as stream:
+            stream.writelines(chunks())
+
+
 def move_file(source: AnyPath, target: AnyPath) -> None:
     """Moves a file within a disk or bucket. Even after a power loss, the target is never incomplete."""
     if isinstance(source, RemotePath):
@@ -306,10 +426,7 @@ def copy_file(source: AnyPath, target: AnyPath) -> None:
             while chunk := file.read(CHUNK_BYTES):
                 yield chunk
 
-    with target.open("wb") as copy:
-        for chunk in read_chunks():
-            copy.write(chunk)
-            copy.flush()
+    write_chunks(target, read_chunks)
 
 
 def delete_path(path: AnyPath) -> None:
@@ -320,14 +437,3 @@ def delete_path(path: AnyPath) -> None:
         shutil.rmtree(path)
     else:
         path.unlink(missing_ok=True)
-
-
-def retry(operation: Callable[..., T], *arguments: object) -> T:
-    """Calls a function that's safe to repeat, and retries for about five minutes if object storage fails."""
-    for delay_s in RETRY_DELAYS_S:
-        try:
-            return operation(*arguments)
-        except StorageError as error:
-            logger.warning("%s %s Retrying in %g s.", error.where, error.problem, delay_s)
-            time.sleep(delay_s)
-    return operation(*arguments)

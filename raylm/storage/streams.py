@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 _WEB_SILENCE_S = 60
 
 
-def open_object(path: str) -> "RawIOBase | NativeFile":
+def open_object(path: str) -> RawIOBase:
     """Opens a file on disk, in object storage, on the Hub or on the web for unbuffered reading.
 
     Raises:

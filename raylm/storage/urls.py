@@ -28,7 +28,9 @@ _URL = re.compile(
     re.IGNORECASE | re.DOTALL,
 )
 _MANGLED_URL = re.compile(r"(s3a?|gs|gcs|abfss?|hdfs|https?|hf):/(?!/)", re.IGNORECASE)
-_HARMLESS = re.compile(r"\?((endpoint_override|region|revision|scheme|enable_tls|retry_limit_seconds)=[^&]*(&|$))+")
+_HARMLESS = re.compile(
+    r"\?((endpoint_override|region|revision|scheme|enable_tls|retry_limit_seconds|force_virtual_addressing)=[^&]*(&|$))+"
+)
 """Options of object storage and the Hub that contain no secrets."""
 _ABSOLUTE_PATH = re.compile(r"(?:file:/*|sqlite:/*)?(/[^\s/]+(/.+|\.\S+))")
 """Does not match a command for a model, such as /no_think."""

@@ -10,7 +10,7 @@ from raylm.config.train import TrainConfig
 from raylm.runs.attempts import Attempt
 from raylm.runs.checkpoints.layout import CheckpointMeta, read_meta
 from raylm.runs.run_dir import RunDir
-from raylm.storage.remote_path import AnyPath, retry
+from raylm.storage.remote_path import AnyPath
 
 if TYPE_CHECKING:
     from raylm.data.batching.sampler import WindowStart
@@ -127,7 +127,7 @@ class WorkerJob:
 
     def read_start(self) -> CheckpointMeta:
         """Returns the description of `start_from`, or an empty one without a checkpoint."""
-        return retry(read_meta, self.start_from) if self.start_from else CheckpointMeta(0)
+        return read_meta(self.start_from) if self.start_from else CheckpointMeta(0)
 
     def read_start_step(self) -> int:
         """Returns the step of `start_from`, or 0 without a checkpoint."""
@@ -137,7 +137,7 @@ class WorkerJob:
         """Returns where to start reading the data when resuming from `start_from`."""
         from raylm.data.batching.sampler import WindowStart
 
-        return WindowStart(*retry(read_meta, self.start_from).window_start) if self.start_from else WindowStart()
+        return WindowStart(*read_meta(self.start_from).window_start) if self.start_from else WindowStart()
 
 
 @dataclass(frozen=True, slots=True)

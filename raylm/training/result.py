@@ -21,7 +21,7 @@ from raylm.runs.events import AttemptEnd, Phase, append_event, parse_event, read
 from raylm.runs.metrics import read_latest_metrics, read_metrics, read_metrics_dataframe
 from raylm.runs.run_dir import CONFIG_FILE, SUMMARY_FILE, RunDir
 from raylm.storage.filesystem import format_path, get_scheme
-from raylm.storage.remote_path import AnyPath, delete_path, parse_path, retry, to_location
+from raylm.storage.remote_path import AnyPath, delete_path, parse_path, to_location
 from raylm.storage.urls import hide_secrets
 from raylm.trainer.job import WorkerResult
 from raylm.training.resume.point import format_output
@@ -153,7 +153,7 @@ def report_run(run: RunDir, result: WorkerResult, exported: "ExportResult | None
         write_run_report(run.path, uri=run.uri)
     except Exception as error:  # the report is optional, so not even a bug in it may fail a finished run
         logger.warning("The run's report couldn't be written: %s", first_line(error))
-    return retry(_read_result, run)
+    return _read_result(run)
 
 
 def report_finished_run(run: RunDir) -> TrainResult:

@@ -23,7 +23,6 @@ from raylm.runs.events import read_events
 from raylm.runs.run_dir import RunDir
 from raylm.runs.storage import upload_history
 from raylm.runs.trackers.uploader import Uploader, join_uploaders, start_uploaders
-from raylm.storage.remote_path import retry
 from raylm.training.launch.failures import describe_lost_workers, find_first_step_crash
 from raylm.training.launch.ray_train import free_placement_group
 from raylm.tuning.results import prune_trials
@@ -154,7 +153,7 @@ class TrialRecorder(JsonLoggerCallback):
             stored = Trial(stored.number, stored.settings, reports=stored.reports, stop_step=stored.stop_step)
             self._save(stored)
         if not stored.has_ended and stored.number not in self._running:
-            step = retry(find_newest_step, self.configs.dir.locate_trial(stored.number).checkpoints)
+            step = find_newest_step(self.configs.dir.locate_trial(stored.number).checkpoints)
             start = f"resumes after step {step}" if step else "starts"
             logger.info("trial %d %s: %s", stored.number, start, format_settings(stored.settings))
             self._running[stored.number] = RunProgress(run_dir, trial=stored.number)
@@ -249,7 +248,7 @@ class TrialRecorder(JsonLoggerCallback):
         join_uploaders([uploader for uploaders in self._uploaders.values() for uploader in uploaders])
         for number, uploaders in self._uploaders.items():
             if uploaders and number not in self._running:  # they've written their last files after the run's end
-                retry(upload_history, self.configs.dir.claim_trial(number))
+                upload_history(self.configs.dir.claim_trial(number))
 
     def _save(self, trial: Trial) -> None:
         trial.fingerprint = self._fingerprint

@@ -24,7 +24,7 @@ from raylm.runs.checkpoints.layout import find_checkpoint, find_newest_step, lis
 from raylm.runs.run_dir import RunDir, record_locations
 from raylm.storage.files import write_atomically
 from raylm.storage.filesystem import get_scheme
-from raylm.storage.remote_path import delete_path, parse_path, retry, to_location
+from raylm.storage.remote_path import delete_path, parse_path, to_location
 from raylm.storage.urls import hide_secrets
 from raylm.training.launch.export_task import run_export
 from raylm.training.resolve import make_inputs_absolute
@@ -165,7 +165,7 @@ def finish_sweep(configs: TrialConfigs, trials: Collection[Trial], *, interrupte
     mode = configs.config.mode
     for trial in trials:
         if not trial.has_ended:  # it may have been killed between a score and its checkpoint
-            trial.drop_reports_after(retry(find_newest_step, sweep_dir.locate_trial(trial.number).checkpoints))
+            trial.drop_reports_after(find_newest_step(sweep_dir.locate_trial(trial.number).checkpoints))
     rows = [_build_row(configs, trial) for trial in rank_trials(trials, configs.metric, mode)]
     text = io.StringIO()
     writer = csv.DictWriter(text, rows[0] if rows else ["trial"])  # with only \n as the line end, \r wouldn't be quoted
@@ -195,9 +195,9 @@ def prune_trials(configs: TrialConfigs, trials: Collection[Trial]) -> set[int]:
     completed = [trial for trial in trials if trial.has_result]
     losers = {trial.number for trial in rank_trials(completed, configs.metric, configs.config.mode)[1:]}
     for number in losers:
-        for checkpoint in retry(list_checkpoints, configs.dir.locate_trial(number).checkpoints):
+        for checkpoint in list_checkpoints(configs.dir.locate_trial(number).checkpoints):
             configs.dir.check_ownership()
-            retry(remove_checkpoint, checkpoint)
+            remove_checkpoint(checkpoint)
     return losers
 
 
@@ -233,7 +233,7 @@ def _add_best(result: SweepResult, configs: TrialConfigs, trial: Trial, report: 
             result = replace(result, is_above_default=rate > find_base_rate(values))
     needs_model = configs.config.export_best and not result.interrupted
     try:
-        checkpoint = retry(find_checkpoint, best_run / run.checkpoints.name, report.step)
+        checkpoint = find_checkpoint(best_run / run.checkpoints.name, report.step)
     except CheckpointError as error:
         logger.warning("%s", error)
         return replace(result, export_failed=needs_model)
@@ -249,8 +249,8 @@ def _export_best(run: RunDir, step: int, own_config: TrainConfig) -> bool:
     from raylm.exporting.checkpoint import read_export_source  # imports PyTorch
 
     export = run.store / run.export.name
-    record = retry(read_record, export)
-    if record and record.step == step and retry((export / "config.json").is_file):  # a server may be reading it
+    record = read_record(export)
+    if record and record.step == step and (export / "config.json").is_file():  # a server may be reading it
         return True
     is_trusted = own_config.model.trust_remote_code
     try:

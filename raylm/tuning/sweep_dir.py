@@ -22,7 +22,7 @@ from raylm.runs.run_dir import CONFIG_FILE, RunDir, locate_working_copies
 from raylm.runs.storage import restore_history
 from raylm.storage.filesystem import format_path, get_object_key, get_scheme, join_url
 from raylm.storage.locks import lock_file
-from raylm.storage.remote_path import AnyPath, RemotePath, copy_file, delete_path, list_names, retry, to_location
+from raylm.storage.remote_path import AnyPath, RemotePath, copy_file, delete_path, list_names, to_location
 from raylm.storage.urls import to_local_path
 from raylm.tuning.trials import TRIAL_FILE, TRIALS_FOLDER, locate_trial
 from raylm.utils.threads import map_in_threads
@@ -110,7 +110,7 @@ class SweepDir:
     def check_ownership(self) -> None:
         """Raises RunDirError if a newer driver has taken over. Call it before changing anything that's stored."""
         marker = self.store / MARKER
-        if self.uri and not (retry(marker.is_file) and retry(marker.read_text) == self.token):
+        if self.uri and not (marker.is_file() and marker.read_text() == self.token):
             remedy = "Give each job its own output."
             raise RunDirError(str(self.store), "was deleted or taken over by a newer job.", remedy)
 
@@ -119,7 +119,7 @@ class SweepDir:
         run = replace(self.locate_trial(number), token=self.token)
         if self.uri:
             self.check_ownership()
-            retry((run.store / run_dir.MARKER).write_bytes, self.token.encode())
+            (run.store / run_dir.MARKER).write_bytes(self.token.encode())
         return run
 
     def upload(self, file: Path) -> str:
@@ -127,7 +127,7 @@ class SweepDir:
         target = self.store / file.relative_to(self.path).as_posix()
         if self.uri:
             self.check_ownership()
-            retry(copy_file, file, target)
+            copy_file(file, target)
         return to_location(target)
 
     def _restore(self, *, claims_trials: bool = False) -> None:
@@ -143,4 +143,4 @@ class SweepDir:
         if claims and (run.store / TRIAL_FILE).is_file():
             self.claim_trial(number)
         run.path.mkdir(parents=True)
-        retry(restore_history, run, _TRIAL_FILES)
+        restore_history(run, _TRIAL_FILES)

@@ -26,7 +26,6 @@ from raylm.runs.control import REQUESTED, STOP_FILE
 from raylm.runs.run_dir import MARKER, RunDir
 from raylm.runs.storage import keep_history_stored
 from raylm.storage.locks import lock_file
-from raylm.storage.remote_path import retry
 from raylm.trainer.job import Resources, WorkerResult
 from raylm.trainer.supervisor import Decision, ScoreReport
 from raylm.training.attempt import OpenRun, begin_attempt, open_run
@@ -174,7 +173,7 @@ def _read_where_it_resumes(run: RunDir) -> Trial:
     trial = read_trial(run.path)
     if trial.reports and not trial.has_ended:
         with lock_file(run.path / MARKER, wait_s=_LOCK_TIMEOUT_S):  # a lost process may still be saving
-            trial.drop_reports_after(retry(find_newest_step, run.checkpoints))
+            trial.drop_reports_after(find_newest_step(run.checkpoints))
     return trial
 
 

@@ -3,6 +3,7 @@
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
+from contextvars import copy_context
 from typing import TypeVar
 
 NUM_THREADS = 24
@@ -18,7 +19,7 @@ def map_in_threads(function: Callable[[T], R], items: Iterable[T]) -> Iterator[R
     threads = ThreadPoolExecutor(NUM_THREADS)
     try:
         for item in items:
-            pending.append(threads.submit(function, item))
+            pending.append(threads.submit(copy_context().run, function, item))
             while pending and (len(pending) > 2 * NUM_THREADS or pending[0].done()):
                 yield pending.popleft().result()
         yield from (future.result() for future in pending)

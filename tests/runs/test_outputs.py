@@ -28,7 +28,7 @@ URI = "s3://data/models/one"
 def own_machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("HF_HOME", str(tmp_path / "cache"))
-    monkeypatch.setattr("raylm.storage.remote_path.RETRY_DELAYS_S", ())
+    monkeypatch.setattr("raylm.storage.retries.RETRY_DELAYS_S", ())
 
 
 def write_model(folder: Path) -> None:
@@ -53,9 +53,8 @@ def test_a_failed_upload_is_no_model_and_keeps_the_result(lost: str, monkeypatch
 
 def test_an_interrupted_upload_leaves_no_truncated_file(monkeypatch: pytest.MonkeyPatch) -> None:
     def copy(source: Path, target: AnyPath) -> None:
-        with target.open("wb") as file:
-            file.write(b"GG")
-            raise KeyboardInterrupt
+        target.write_bytes(b"GG")
+        raise KeyboardInterrupt
 
     monkeypatch.setattr(outputs, "copy_file", copy)
     with pytest.raises(KeyboardInterrupt), stage_output(parse_output(f"{URI}.gguf")) as file:

@@ -2,6 +2,9 @@
 
 It needs its own process, because Arrow's client holds the GIL during some requests. The emulator's own server has one
 thread, so a file that's open but not read to its end would block all other requests.
+
+`/requests` returns the number of requests since it was last asked. After `/refuse`, downloads get status 400 until the
+next `/wipe`.
 """
 
 import logging
@@ -22,6 +25,22 @@ STORAGE_LOCK = threading.Lock()
 class Handler(RequestHandler):
     """Handles one request at a time, since the emulator isn't thread-safe, but sends the responses in parallel."""
 
+    num_requests = 0
+    is_refusing = False
+
+    def do_GET(self) -> None:
+        if self.path.startswith(("/refuse", "/wipe")):
+            Handler.is_refusing = self.path == "/refuse"
+        if self.path in ("/requests", "/refuse"):
+            self.send_response(200)
+            self.end_headers()
+            self.wfile.write(str(Handler.num_requests - 1).encode())
+            Handler.num_requests = 0
+        elif Handler.is_refusing and "alt=media" in self.path:
+            self.send_error(400)
+        else:
+            super().do_GET()
+
     def handle(self) -> None:
         self.wfile = BytesIO()
         with suppress(ConnectionError):
@@ -31,6 +50,7 @@ class Handler(RequestHandler):
             self.connection.sendall(self.wfile.getvalue())
 
     def parse_request(self) -> bool:
+        Handler.num_requests += 1
         is_valid = super().parse_request()
         if is_valid and self.headers.get("Expect") == "100-continue":  # or curl waits a second before a large upload
             self.connection.sendall(b"HTTP/1.1 100 Continue\r\n\r\n")

@@ -10,6 +10,7 @@ doesn't share the folder, the driver does it instead.
 """
 
 import hashlib
+import io
 import logging
 import math
 import os
@@ -192,12 +193,11 @@ class SnapshotWriter:
         # Parquet files are told apart by their footer and a sample of their bytes. The digest makes that exact.
         schema = pa.schema({JSON_COLUMN: pa.string()}, metadata={"digest": digest})
         partial = root / self.staging / uuid.uuid4().hex
-        with (
-            partial.open("wb") as file,
-            pq.ParquetWriter(file, schema, compression="zstd", use_dictionary=False, write_statistics=False) as writer,
-        ):
+        file = io.BytesIO()
+        with pq.ParquetWriter(file, schema, compression="zstd", use_dictionary=False, write_statistics=False) as writer:
             for group in _group_lines(lines, _ROW_GROUP_BYTES):
                 writer.write_table(pa.table({JSON_COLUMN: group}, schema))
+        partial.write_bytes(file.getvalue())
         move_file(partial, root / plan.path)
 
 

@@ -22,7 +22,7 @@ import torch
 from torch import Tensor
 
 from raylm.errors import CheckpointError
-from raylm.storage.remote_path import CHUNK_BYTES, AnyPath, RemotePath, retry
+from raylm.storage.remote_path import CHUNK_BYTES, AnyPath, RemotePath
 from raylm.storage.safetensors_header import encode_header, parse_header
 
 _CHECKED_BYTES = 2**20
@@ -188,7 +188,7 @@ class ShardReader:
 
     def _read_bytes(self, start: int, end: int) -> bytes:
         if isinstance(self._source, RemotePath):
-            return retry(self._source.read_bytes, start, end - start)
+            return self._source.read_bytes(start, end - start)
         return self._source[start:end]
 
     def _explain_damage(self) -> CheckpointError:

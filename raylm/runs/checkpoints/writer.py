@@ -10,7 +10,6 @@ Ray Train's checkpoint upload would replace only the receipts, and a worker that
 
 import contextlib
 import hashlib
-import itertools
 import json
 import os
 import shutil
@@ -18,7 +17,6 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import asdict, replace
-from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -33,12 +31,11 @@ from raylm.runs.checkpoints.layout import (
     remove_checkpoint,
 )
 from raylm.storage.remote_path import (
-    CHUNK_BYTES,
     AnyPath,
     RemotePath,
     delete_path,
     make_folder,
-    retry,
+    write_chunks,
     write_file,
 )
 from raylm.utils.threads import map_in_threads
@@ -105,7 +102,7 @@ class CheckpointWriter:
         self.written_bytes = 0
         """Grows as long as a write makes progress."""
         if rank == 0:
-            retry(_delete_leftovers, root)
+            _delete_leftovers(root)
 
     def save(self, ranges: "Mapping[str, TensorRange]", meta: CheckpointMeta, *, copy: bool = True) -> None:
         """Waits for the previous write, then starts writing a checkpoint.
@@ -157,7 +154,7 @@ class CheckpointWriter:
                 self._complete(folder, target, meta)
                 self._on_complete(meta.step)
                 if self._keep_last is not None:
-                    retry(partial(prune_checkpoints, self._root, keep_last=self._keep_last, keep_best=self._keep_best))
+                    prune_checkpoints(self._root, keep_last=self._keep_last, keep_best=self._keep_best)
         except Exception as error:
             if self._rank == 0 and isinstance(folder, Path):
                 shutil.rmtree(folder, ignore_errors=True)
@@ -179,30 +176,31 @@ class CheckpointWriter:
         receipt = folder / _RECEIPTS / f"{name}.json"
         try:
             parts = _split_shard(name, tensors)
-            files = {file: retry(self._write_shard, folder / file, part) for file, part in parts.items()}
+            files = {file: self._write_shard(folder / file, part) for file, part in parts.items()}
             self._send_history()
         except Exception as error:
             with contextlib.suppress(OSError, RaylmError):
                 _write_json(receipt, {"error": str(error)})
             raise
-        retry(_write_json, receipt, {"files": files, "shapes": shapes})
+        _write_json(receipt, {"files": files, "shapes": shapes})
 
     def _write_shard(self, path: AnyPath, tensors: "dict[str, Tensor]") -> dict[str, int | str]:
         """Returns the shard's entry in `CheckpointMeta.files`."""
         from raylm.runs.checkpoints.shard import serialize_shard
 
-        chunks = serialize_shard(tensors, has_checksums=self._durable, dtype=self._dtype)
-        header = next(chunks)
+        header = b""
         size = 0
-        flushed = 0
-        with path.open("wb") as file:
-            for chunk in itertools.chain([header], chunks):
-                file.write(chunk)
+
+        def serialize() -> Iterator[bytes | memoryview]:
+            nonlocal header, size
+            size = 0
+            for chunk in serialize_shard(tensors, has_checksums=self._durable, dtype=self._dtype):
+                header = header or bytes(chunk)
+                yield chunk
                 size += len(chunk)
-                if size - flushed >= CHUNK_BYTES:
-                    file.flush()
-                    flushed = size
                 self.written_bytes += len(chunk)
+
+        write_chunks(path, serialize)
         if self._durable and isinstance(path, Path):
             _flush(path)
         return {"bytes": size, "header_bytes": len(header), "header_sha256": hashlib.sha256(header).hexdigest()}
@@ -214,9 +212,9 @@ class CheckpointWriter:
             if "error" in receipt:
                 raise OSError(f"rank {rank}: {receipt['error']}")
             meta = replace(meta, files=meta.files | receipt["files"], shapes=meta.shapes | receipt["shapes"])
-        retry(self._store_history)
-        retry(_write_json, folder / META_FILE, asdict(meta))
-        retry(_delete_unlisted_files, folder, meta)
+        self._store_history()
+        _write_json(folder / META_FILE, asdict(meta))
+        _delete_unlisted_files(folder, meta)
         if isinstance(folder, Path):
             _rename_durably(folder, target.name)
 
@@ -259,11 +257,11 @@ def _wait_for_contents(paths: Sequence[AnyPath]) -> Iterator[bytes]:
     contents = dict.fromkeys(paths, b"")
     for path in paths:
         if not contents[path]:
-            while not (content := retry(_read_if_present, path)):  # an interrupted upload can leave an empty file
+            while not (content := _read_if_present(path)):  # an interrupted upload can leave an empty file
                 time.sleep(_POLL_S)
             contents[path] = content
             missing = [other for other in paths if not contents[other]]
-            contents.update(zip(missing, map_in_threads(partial(retry, _read_if_present), missing), strict=True))
+            contents.update(zip(missing, map_in_threads(_read_if_present, missing), strict=True))
         yield contents[path]
 
 

@@ -30,6 +30,7 @@ from raylm.models.lora.base_model import BaseSample
 from raylm.models.lora.files import WEIGHTS_FILE, Shape, translate_for_vllm
 from raylm.serving.lora.store import AdapterStore
 from raylm.storage.filesystem import describe_io_error
+from raylm.storage.retries import fail_fast
 from raylm.utils.ttl_cache import TtlCache
 
 if TYPE_CHECKING:
@@ -260,7 +261,8 @@ class AdapterPool:
         return lora_request
 
     async def _run_in_thread(self, function: Callable[..., T], *arguments: object) -> T:
-        return await asyncio.get_running_loop().run_in_executor(self._threads, function, *arguments)
+        call = fail_fast()(function)  # requests are waiting, and the next refresh tries again
+        return await asyncio.get_running_loop().run_in_executor(self._threads, call, *arguments)
 
 
 def _is_up_to_date(adapter: _Adapter, version: str) -> bool:

@@ -31,6 +31,7 @@ from raylm.serving.middleware.asgi import App, Message, Receive, Scope, Send
 from raylm.serving.proxy import make_base_models_header
 from raylm.serving.templates import describe_image_mismatch, describe_template_mismatch
 from raylm.serving.thinking import add_adapter_variables
+from raylm.storage.retries import fail_fast
 
 if TYPE_CHECKING:
     from raylm.engines.vllm_types import AsyncLLM, OpenAIServingModels
@@ -47,7 +48,7 @@ def _check_planned_adapter(store: AdapterStore, name: str, base: BaseSample, pla
     """Raises ServingError if a planned adapter was trained on a different base model. The replica checks this too,
     because planning can't check a Hub model that hasn't been downloaded yet."""
     try:
-        with suppress(OSError, StorageError):  # the base model is served even if the storage does not respond
+        with suppress(OSError, StorageError), fail_fast():  # the base model is served even without the storage
             store.check_base(name, base)
     except ModelError as error:
         if not _is_replaced(name, store.read_record(name), planned):

@@ -18,7 +18,6 @@ from raylm.runs.checkpoints.writer import CheckpointWriter
 from raylm.runs.control import REQUESTED, TIME_LIMIT
 from raylm.runs.events import Phase
 from raylm.runs.storage import check_ownership
-from raylm.storage.remote_path import retry
 from raylm.trainer.callbacks.base import Callback, Run, StepResult
 from raylm.trainer.callbacks.interval import Interval
 from raylm.trainer.channel import Channel
@@ -67,7 +66,7 @@ class Checkpoints(Callback):
         strategy = run.strategy
         config = run.config.checkpoint
         if job.start_from:
-            state = SavedState(job.start_from, retry(read_meta, job.start_from))
+            state = SavedState(job.start_from, read_meta(job.start_from))
             strategy.load_state(state)
             if run.scaler:
                 run.scaler.load_state(state)
@@ -79,7 +78,7 @@ class Checkpoints(Callback):
         )
         self._saved_at = time.monotonic()
         if strategy.rank == 0:  # rank 0's writer deletes unfinished uploads, so the run must still be ours
-            retry(check_ownership, job.run_dir)
+            check_ownership(job.run_dir)
         # A random name that all ranks share: the sum over ranks broadcasts rank 0's number.
         token = torch.tensor(secrets.randbits(60) if strategy.rank == 0 else 0, device=strategy.device)
         self._writer = CheckpointWriter(

@@ -8,7 +8,6 @@ from raylm.runs.checkpoints.layout import read_meta
 from raylm.runs.checkpoints.state import EMA
 from raylm.runs.control import REQUESTED, TIME_LIMIT
 from raylm.runs.metrics import select_numbers
-from raylm.storage.remote_path import retry
 from raylm.trainer.callbacks.base import Callback, Run, StepResult
 from raylm.trainer.callbacks.checkpoints import Checkpoints, compute_score
 from raylm.trainer.supervisor import Decision, ScoreReport, Supervisor
@@ -40,7 +39,7 @@ class TrialReports(Callback):
         lines = [] if run.strategy.rank else run.read_metrics()
         self._step_times = [line["train/step_s"] for line in lines if "train/step_s" in line]
         metrics = {name: value for line in lines if line["step"] == run.step for name, value in line.items()}
-        was_reported = retry(read_meta, run.job.start_from).score is not None
+        was_reported = read_meta(run.job.start_from).score is not None
         self._reported_step = run.step
         self._report(run, metrics, is_due=was_reported or run.is_over)
 

@@ -30,7 +30,7 @@ from raylm.runs.metrics import METRICS_FILE
 from raylm.runs.outputs import check_uploads, is_occupied, stage_output
 from raylm.runs.run_dir import RunDir
 from raylm.runs.storage import open_existing_run, upload_history
-from raylm.storage.remote_path import AnyPath, retry, to_location
+from raylm.storage.remote_path import AnyPath, to_location
 from raylm.trainer.channel import open_channel
 from raylm.trainer.job import WorkerJob, WorkerResult
 from raylm.trainer.supervisor import Supervisor
@@ -64,8 +64,8 @@ def export_trained_model(job: WorkerJob, result: WorkerResult) -> "ExportResult 
 
     append_event(job.run_dir.path, PhaseStart(Phase.EXPORTING))
     with record_failure(job.run_dir):
-        retry(upload_history, job.run_dir)  # another node reads the model card's metrics from there
-        checkpoint = retry(select_checkpoint, job.config, job.run_dir) or job.start_from
+        upload_history(job.run_dir)  # another node reads the model card's metrics from there
+        checkpoint = select_checkpoint(job.config, job.run_dir) or job.start_from
         assert checkpoint is not None, "a run ends with a checkpoint"
         return run_export(job.config, job.run_dir, checkpoint, node_id=result.node_id)
 
@@ -89,7 +89,7 @@ def run_export(
     if stays_here or not is_on_cluster():
         with _LOCAL_EXPORT:
             return _export_here(config, run, checkpoint, output, partial(append_event, run.path), is_driver=True)
-    command = format_export_command(run.store, retry(read_meta, checkpoint).step)
+    command = format_export_command(run.store, read_meta(checkpoint).step)
     if output:
         command += f" --output {quote_argument(to_location(output))}"
     remedy = f"The checkpoint is complete. Once the cluster has a node with more memory, run `{command}`."
@@ -201,7 +201,7 @@ def _export_in_task(
     if output:
         check_uploads(output)  # this node has its own credentials
     with ExitStack() as stack, open_channel(supervisor) as channel:
-        local = retry(lambda: stack.enter_context(open_existing_run(run.uri or run.path, _CARD_FILES)))
+        local = stack.enter_context(open_existing_run(run.uri or run.path, _CARD_FILES))
         here = replace(run, path=local.path) if run.uri else run
         return _export_here(config, here, checkpoint, output, channel.send, is_driver=False)
 

@@ -10,7 +10,6 @@ from raylm.config.train import TrainConfig
 from raylm.errors import HostMemoryError, OutOfMemoryError
 from raylm.runs.checkpoints.layout import find_newest_checkpoint
 from raylm.runs.events import Message, Phase, PhaseStart, Send
-from raylm.storage.remote_path import retry
 from raylm.trainer.job import WorkerJob, WorkerResult
 
 _GPU = re.compile(r"out of memory|CUBLAS_STATUS_ALLOC_FAILED")
@@ -40,7 +39,7 @@ def train_with_fallback(
         send(PhaseStart(Phase.RESTARTING_WORKERS))
         send(Message(warning=f"Restarting with gradient_checkpointing=true: {error.where}: {error.problem}"))
     release_freed_memory()  # in a trial's process, the error has held on to the model until now
-    newest = retry(find_newest_checkpoint, job.run_dir.checkpoints)
+    newest = find_newest_checkpoint(job.run_dir.checkpoints)
     return train(replace(fallback, start_from=newest or job.start_from))
 
 

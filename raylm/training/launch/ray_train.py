@@ -27,7 +27,7 @@ from raylm.errors import ClusterError, RunDirError, TrainingError
 from raylm.runs.checkpoints.layout import find_newest_checkpoint, find_newest_step
 from raylm.runs.events import Message, Phase, PhaseStart
 from raylm.runs.run_dir import RunDir
-from raylm.storage.remote_path import AnyPath, retry
+from raylm.storage.remote_path import AnyPath
 from raylm.trainer.channel import Channel, open_channel
 from raylm.trainer.job import Launcher, Resources, WorkerJob, WorkerResult
 from raylm.trainer.supervisor import Request
@@ -175,7 +175,7 @@ def collect_result(job: WorkerJob, fitted: "Result") -> WorkerResult:
     if result is None:
         problem = "Ray Train stopped the workers before they finished."
         raise TrainingError(str(job.run_dir.store), problem, "Continue with resume=auto.")
-    wait_for_results(job.run_dir.path, partial(retry, _find_missing_checkpoint, job, result))
+    wait_for_results(job.run_dir.path, partial(_find_missing_checkpoint, job, result))
     return result
 
 
@@ -354,7 +354,7 @@ def _agree_on_start(job: WorkerJob, *, rank: int) -> AnyPath | None:
     """Returns the checkpoint to start from. Rank 0 chooses, because cached listings can differ between nodes."""
     from ray.train.collective import broadcast_from_rank_zero
 
-    newest = retry(find_newest_checkpoint, job.run_dir.checkpoints) if rank == 0 else None
+    newest = find_newest_checkpoint(job.run_dir.checkpoints) if rank == 0 else None
     return broadcast_from_rank_zero(newest) or job.start_from
 
 

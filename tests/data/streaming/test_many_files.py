@@ -24,8 +24,8 @@ def clients(monkeypatch: pytest.MonkeyPatch) -> list[fs.FileSystem]:
     created = []
     open_s3 = filesystem._open_s3
 
-    def record(bucket: str, options: str) -> fs.FileSystem:
-        created.append(open_s3(bucket, options))
+    def record(*arguments: Any) -> fs.FileSystem:
+        created.append(open_s3(*arguments))
         return created[-1]
 
     monkeypatch.setattr(filesystem, "_open_s3", record)

@@ -49,7 +49,7 @@ def test_shards_are_safetensors_files(tmp_path: Path) -> None:
 
 
 def test_a_retry_streams_and_converts_all_chunks_again(root: RemotePath, monkeypatch: pytest.MonkeyPatch) -> None:
-    failures = [StorageError("s3://data", "is unreachable.")]
+    failures = [OSError("AWS Error SLOW_DOWN")]
 
     def fail_midway(tensors: Mapping[str, torch.Tensor], **options: Any) -> Iterator[memoryview]:
         for number, chunk in enumerate(serialize_shard(tensors, **options)):
@@ -59,7 +59,6 @@ def test_a_retry_streams_and_converts_all_chunks_again(root: RemotePath, monkeyp
 
     monkeypatch.setattr("raylm.runs.checkpoints.shard.serialize_shard", fail_midway)
     monkeypatch.setattr("raylm.runs.checkpoints.shard._COPIED_BYTES", 2**20)
-    monkeypatch.setattr("raylm.storage.remote_path.RETRY_DELAYS_S", (0,))
     transposed = torch.randn(1100, 1001).T
     writer = CheckpointWriter(root, asynchronous=False, dtype=torch.bfloat16)
     writer.save({"a": TensorRange(transposed, 0, (1001, 1100))}, CheckpointMeta(1))
@@ -122,17 +121,10 @@ def test_new_workers_keep_the_best_checkpoint_and_delete_unfinished_ones(root: R
     assert sorted(path.name for path in root.glob("*")) == ["step-00000001", "step-00000003"]
 
 
-def test_a_failed_upload_is_retried(root: RemotePath, s3_server: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    import boto3
-
-    root = RemotePath.from_url("s3://late/checkpoints")
-    monkeypatch.setattr("raylm.storage.remote_path.RETRY_DELAYS_S", (0,))
-    with pytest.raises(CheckpointError, match="s3://late/checkpoints/step-00000001: cannot be written"):
+def test_a_failed_upload_names_the_checkpoint(bucket: object) -> None:
+    root = RemotePath.from_url("s3://absent/checkpoints")
+    with pytest.raises(CheckpointError, match="s3://absent/checkpoints/step-00000001: cannot be written"):
         save(CheckpointWriter(root, asynchronous=False), 1.0)
-    client = boto3.client("s3", endpoint_url=s3_server)
-    monkeypatch.setattr("raylm.storage.remote_path.logger.warning", lambda *_: client.create_bucket(Bucket="late"))
-    save(CheckpointWriter(root, asynchronous=False), 1.0)
-    assert read_last(root) == [1, 1]
 
 
 def test_an_outage_is_not_an_empty_folder(monkeypatch: pytest.MonkeyPatch) -> None:
