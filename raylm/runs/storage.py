@@ -163,11 +163,12 @@ def upload_history(run: RunDir) -> None:
     store = run.store
 
     def upload(name: str) -> None:
-        with suppress(FileNotFoundError), check_before_writes(partial(check_ownership, run)):  # it may be deleted
+        with suppress(FileNotFoundError):  # it was just deleted
             (store / name).write_bytes((run.path / name).read_bytes())
 
-    with lock_file(run.path / f"{_VERSIONS_FILE}.lock", wait_s=math.inf):
-        check_ownership(run)
+    check = partial(check_ownership, run)
+    with lock_file(run.path / f"{_VERSIONS_FILE}.lock", wait_s=math.inf), check_before_writes(check):
+        check()
         stored = json.loads((run.path / _VERSIONS_FILE).read_text())
         current = _list_versions(run)
         changed = {name for name in current if current[name] != stored.get(name)}

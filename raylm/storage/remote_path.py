@@ -231,7 +231,10 @@ class RemotePath:
         return self._filesystem.get_file_info(self._path)
 
     def _request_file(self) -> "NativeFile":
-        return self._filesystem.open_input_file(self._path)
+        file = self._filesystem.open_input_file(self._path)
+        if file.closed:  # on Google Cloud, Arrow drops the error, and any use would raise ValueError
+            raise OSError("the request for its content failed")
+        return file
 
     def _read_info(self) -> "FileInfo":
         info = self._read(self._request_info)

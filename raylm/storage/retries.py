@@ -94,7 +94,9 @@ def _count_retries(bucket: str, message: str) -> int:
         return len(RETRY_DELAYS_S) if is_patient else _QUICK_RETRIES
     if _UNREACHABLE.search(message):  # Arrow has already tried several times
         return len(RETRY_DELAYS_S) if is_patient and (bucket in _probes or _is_ray_worker()) else 0
-    if is_patient and bucket in _probes:
+    if bucket not in _probes:
+        return 0
+    if is_patient:
         try:
             _probes[bucket]()
         except (OSError, ArrowException):
