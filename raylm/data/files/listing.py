@@ -203,7 +203,9 @@ def open_bytes(path: str) -> io.BufferedReader:
     """
     import pyarrow as pa
 
-    stream = io.BufferedReader(open_object(path), BUFFER_BYTES if get_scheme(path) else _SAMPLE_BYTES)
+    stream: io.BufferedReader = io.BufferedReader(
+        open_object(path), BUFFER_BYTES if get_scheme(path) else _SAMPLE_BYTES
+    )
     try:
         if is_lfs_pointer(stream.peek(len(LFS_START))):
             raise RowProblem(*LFS_POINTER)
