@@ -161,6 +161,10 @@ class StorageError(RunDirError):
     """The run's object storage is unreachable or rejected a request."""
 
 
+class TakenOverError(RunDirError):
+    """A newer job writes to the same URI."""
+
+
 class FormatError(RunDirError):
     """A run or sweep was written by a newer release, or by one from before the oldest format that raylm reads."""
 

@@ -24,7 +24,7 @@ from raylm.inference.answers import AnswerReader, Line, ResultBatch, StoredRow
 from raylm.inference.fingerprint import RULES_VERSION, describe_fingerprint_changes
 from raylm.inference.output import check_output, locate_output, read_output_rows, write_output
 from raylm.inference.result_state import BATCH, STATE, Totals
-from raylm.runs.outputs import upload_output
+from raylm.runs.outputs import upload_file
 from raylm.storage.files import get_user_cache, write_atomically
 from raylm.storage.locks import lock_file
 from raylm.storage.remote_path import read_file_size, to_location
@@ -155,7 +155,7 @@ class ResultLog:
         else:
             staged = self.work_dir / f"output-{self._path.name}"
             write_output(staged, self._iterate_rows())
-            upload_output(staged, self._path)
+            upload_file(staged, self._path)
             staged.unlink()
         result = {"totals": self.totals, "num_rows": sorted(self._num_rows.items())}
         self._write_state({"finished": {**result, "run": self._fingerprint, "num_bytes": self._get_output_size()}})

@@ -1,7 +1,8 @@
 """Lets a command's output be a URI: it's written to a local folder, then uploaded.
 
-Object storage can't rename a folder, so a model's configuration goes last, and a partial upload can't be loaded. The
-cost is room for the output in the node's cache.
+Object storage can't rename a folder, so its files are uploaded beside the old ones, and then copied into place
+(runs/ownership.py). A model's configuration is removed first and written last, so a mixture can't be loaded. The cost
+is room for the output in the node's cache, and briefly for a second copy in the bucket.
 """
 
 import socket
@@ -12,13 +13,21 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from raylm.cluster.ray_jobs import IGNORE_FILE
-from raylm.errors import ConfigError, StorageError
+from raylm.errors import ConfigError, StorageError, TakenOverError
 from raylm.models.files.download import MODEL_CONFIGS
+from raylm.models.files.folder import list_model_files
+from raylm.models.files.licenses import list_licenses
+from raylm.runs.ownership import UPLOAD_PREFIX, explain_takeover, open_staging, publish
 from raylm.storage.files import get_user_cache
 from raylm.storage.filesystem import RUN_SCHEMES, format_path, get_scheme
 from raylm.storage.locks import work_folder
 from raylm.storage.remote_path import AnyPath, RemotePath, copy_file, list_names, retry
 from raylm.storage.urls import hide_secrets, to_local_path
+from raylm.utils.threads import map_in_threads
+
+_MAX_COPY_BYTES = 5 * 2**30
+_NEW = ".new"
+"""Ends the name of an upload to an empty folder. As long as it's there, the folder holds nothing worth keeping."""
 
 
 def parse_output(output: str | Path) -> AnyPath:
@@ -35,14 +44,18 @@ def parse_output(output: str | Path) -> AnyPath:
 
 
 def is_occupied(target: AnyPath) -> bool:
-    """Returns whether there's a file at `target`, or a folder that isn't empty."""
-    return target.is_file() or any(name != IGNORE_FILE for name in list_names(target))
+    """Returns whether there's a file at `target`, or a folder with more than an interrupted command's leftovers."""
+    if target.is_file():
+        return True
+    names = set(list_names(target))
+    uploads = {name for name in names if name.startswith(UPLOAD_PREFIX)}
+    return bool(names - uploads - {IGNORE_FILE}) and not any(name.endswith(_NEW) for name in uploads)
 
 
 def check_uploads(folder: AnyPath) -> None:
     """Raises StorageError if a folder is in object storage, and this node can't write to it."""
     if isinstance(folder, RemotePath):
-        probe = folder / f".raylm-{uuid.uuid4().hex}"
+        probe = folder / f"{UPLOAD_PREFIX}{uuid.uuid4().hex}"
         probe.write_bytes(b"")
         probe.delete()
 
@@ -65,29 +78,66 @@ def stage_output(target: AnyPath, *, may_exist: bool = False) -> Iterator[Path]:
         try:
             if not may_exist and retry(is_occupied, target):
                 raise StorageError(str(target), "has files that this command must not replace.")
-            upload_output(staged, target)
-        except StorageError as error:
+            if staged.is_file():
+                upload_file(staged, target)
+            else:
+                upload_folder(staged, target, is_new=not may_exist)
+        except (StorageError, TakenOverError) as error:
             kept = staged.rename(cache / f"{time.time_ns()}-{staged.name}")
             remedy = f"The result is in {kept} on {socket.gethostname()}: copy it from there. {error.remedy}"
             raise StorageError(error.where, error.problem, remedy.strip()) from None
 
 
-def upload_output(source: Path, target: RemotePath, check: Callable[[], None] = lambda: None) -> None:
-    """Uploads a file or folder. Raises StorageError if that keeps failing.
+def upload_folder(
+    source: Path, target: RemotePath, *, is_new: bool = False, check: Callable[[], None] = lambda: None
+) -> None:
+    """Uploads a folder, which replaces any model at `target`. The user's own files there are kept.
 
     Args:
-        check: Called before each of a folder's files.
+        is_new: Whether the next command may replace the files if this one is interrupted.
+        check: Raises TakenOverError if this job was replaced.
+
+    Raises:
+        StorageError: The upload keeps failing.
+        TakenOverError: Another job has uploaded to `target` in the meantime.
     """
-    if source.is_file():
-        _upload_file(source, target)
-        return
     files = [path for path in source.rglob("*") if path.is_file() and path.name != IGNORE_FILE]
-    for file in sorted(files, key=lambda path: path.name in MODEL_CONFIGS):
-        retry(check)
-        _upload_file(file, target / file.relative_to(source).as_posix())
+    sizes = {file.relative_to(source).as_posix(): file.stat().st_size for file in files}
+    with open_staging(target, _NEW if is_new else "") as staging:
+        for name in sizes:
+            retry(check)
+            retry(copy_file, source / name, staging / name)
+        _swap(source, staging, sizes, check)
 
 
-def _upload_file(file: Path, target: RemotePath) -> None:
+def _swap(source: Path, staging: RemotePath, sizes: dict[str, int], check: Callable[[], None]) -> None:
+    target = staging.parent
+    stored = target.list_sizes()  # before the check, so that no file of a newer job is listed
+    model = {path.name for path in list_model_files(target)}
+    edited = {"README.md", *(path.name for path in list_licenses(target))}.intersection(stored) - model
+    check()
+    if any(f"{staging.name}/{name}" not in stored for name in sizes):
+        raise explain_takeover(target)
+    other_uploads = {name.partition("/")[0] for name in stored if name.startswith(UPLOAD_PREFIX)} - {staging.name}
+    for name in (*other_uploads, *model.intersection(MODEL_CONFIGS)):
+        (target / name).delete()
+
+    def place(name: str) -> None:
+        if sizes[name] <= _MAX_COPY_BYTES:
+            publish(staging / name, target / name)
+        else:
+            upload_file(source / name, target / name)
+
+    list(map_in_threads(place, sizes.keys() - edited.union(MODEL_CONFIGS)))
+    for name in stored.keys() - sizes.keys():
+        if name.partition("/")[0] in model:
+            (target / name).delete()
+    for name in sizes.keys() & MODEL_CONFIGS:
+        place(name)
+
+
+def upload_file(file: Path, target: RemotePath) -> None:
+    """Uploads a file. Raises StorageError if that keeps failing."""
     earlier = retry(target.read_version) if retry(target.is_file) else None
     try:
         retry(copy_file, file, target)

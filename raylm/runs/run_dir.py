@@ -35,6 +35,7 @@ from raylm.runs.checkpoints.layout import list_checkpoint_folders
 from raylm.runs.control import STOP_FILE
 from raylm.runs.events import EVENTS_FILE
 from raylm.runs.metrics import METRICS_FILE
+from raylm.runs.ownership import cancel_uploads
 from raylm.runs.parents import PARENT_FOLDERS, use_links, use_originals
 from raylm.runs.settings import add_defaults
 from raylm.storage.cache import CACHE_FOLDER
@@ -263,6 +264,7 @@ def clear_working_copy(run: RunDir) -> None:
 
 def delete_model(folder: AnyPath) -> None:
     """Deletes an exported model or adapter. Its configuration goes first, so the rest can't be loaded."""
+    cancel_uploads(folder)
     _delete(sorted(list_model_files(folder), key=lambda path: path.name not in MODEL_CONFIGS))
 
 

@@ -17,13 +17,11 @@ from functools import partial
 from pathlib import Path
 
 from raylm.errors import RunDirError
-from raylm.models.files.licenses import list_licenses
-from raylm.runs.attempts import ATTEMPTS_FILE
 from raylm.runs.best import follow_best
 from raylm.runs.events import EVENTS_FILE
-from raylm.runs.metrics import METRICS_FILE
-from raylm.runs.outputs import upload_output
-from raylm.runs.run_dir import HISTORY_NAMES, MARKER, RunDir, clear_working_copy, delete_model
+from raylm.runs.outputs import upload_folder
+from raylm.runs.ownership import check_claim, write_as_owner
+from raylm.runs.run_dir import HISTORY_NAMES, MARKER, RunDir, clear_working_copy
 from raylm.storage.files import get_user_cache, write_atomically
 from raylm.storage.locks import lock_file, work_folder
 from raylm.storage.remote_path import (
@@ -89,27 +87,10 @@ def restore_history(run: RunDir, names: Collection[str] = HISTORY_NAMES) -> None
     write_atomically(run.path / _VERSIONS_FILE, json.dumps(_list_versions(run)))
 
 
-def take_over(run: RunDir) -> None:
-    """Makes this attempt the stored run's only writer, which a file lock can't do across machines.
-
-    Raises:
-        RunDirError: Another job has written to the run since `restore_history`.
-    """
-    if not run.uri:
-        return
-    for name in (ATTEMPTS_FILE, EVENTS_FILE, METRICS_FILE):
-        stored, restored = (file.is_file() and file.read_bytes() for file in (run.store / name, run.path / name))
-        if stored != restored:
-            remedy = "Stop that job and start again, or choose another output."
-            raise RunDirError(str(run.store), "was changed by another job while this one was starting.", remedy)
-    (run.store / MARKER).write_bytes(run.token.encode())
-
-
 def check_ownership(run: RunDir) -> None:
-    """Raises RunDirError if a newer attempt has taken over from this one."""
-    marker = run.store / MARKER
-    if run.uri and run.token and not (marker.is_file() and marker.read_text() == run.token):
-        raise RunDirError(str(run.store), "was deleted or taken over by a newer job.", "Give each job its own output.")
+    """Raises TakenOverError if a newer attempt has taken over from this one."""
+    if run.uri and run.token:
+        check_claim(run.store / MARKER, run.token)
 
 
 @contextmanager
@@ -155,24 +136,20 @@ def upload_history(run: RunDir) -> None:
 
     Raises:
         StorageError: The storage is unreachable or rejects a request.
-        RunDirError: The run was started again elsewhere.
+        TakenOverError: The run was started again elsewhere.
     """
-    if not run.uri:
-        return
     store = run.store
-
-    def upload(name: str) -> None:
-        with suppress(FileNotFoundError):  # it was just deleted
-            (store / name).write_bytes((run.path / name).read_bytes())
-
+    if not isinstance(store, RemotePath):
+        return
     with lock_file(run.path / f"{_VERSIONS_FILE}.lock", wait_s=math.inf):
-        check_ownership(run)
         stored = json.loads((run.path / _VERSIONS_FILE).read_text())
         current = _list_versions(run)
         changed = {name for name in current if current[name] != stored.get(name)}
-        list(map_in_threads(upload, changed - {EVENTS_FILE}))
-        if EVENTS_FILE in changed:  # last, since it says that the run is done
-            upload(EVENTS_FILE)
+        contents = {}
+        for name in sorted(changed, key=lambda name: name == EVENTS_FILE):  # last, since it says that the run is done
+            with suppress(FileNotFoundError):  # it was just deleted
+                contents[name] = (run.path / name).read_bytes()
+        write_as_owner(store, contents, partial(check_ownership, run))
         write_atomically(run.path / _VERSIONS_FILE, json.dumps(current))
 
 
@@ -180,12 +157,7 @@ def store_model(run: RunDir, folder: Path) -> str:
     """Moves an exported model or adapter to the run's storage, and returns where it is."""
     target = run.store / folder.name
     if isinstance(target, RemotePath):
-        retry(check_ownership, run)
-        retry(delete_model, target)
-        for file in (folder / "README.md", *list_licenses(folder)):
-            if retry((target / file.name).is_file):  # the user has written it
-                delete_path(file)
-        upload_output(folder, target, partial(check_ownership, run))
+        upload_folder(folder, target, check=partial(check_ownership, run))
         delete_path(folder)
     return to_location(target)
 

@@ -182,6 +182,15 @@ class RemotePath:
         with target._explain_errors("written"):
             self._filesystem.move(self._path, target._path)
 
+    def copy_to(self, target: "RemotePath") -> None:
+        """Has the storage copy the file within its bucket, in one step. S3 allows that up to 5 GiB."""
+        try:
+            with target._explain_errors("written"):
+                self._filesystem.copy_file(self._path, target._path)
+        except StorageError:
+            self._read_info()  # raises FileNotFoundError if that's the reason
+            raise
+
     def delete(self) -> None:
         """Deletes the file or folder, if it exists."""
         with self._explain_errors("deleted"), suppress(FileNotFoundError):

@@ -33,9 +33,9 @@ from raylm.runs.attempts import (
 from raylm.runs.changes import SAME_STEPS
 from raylm.runs.control import NO_IMPROVEMENT, REQUESTED, TIME_LIMIT
 from raylm.runs.events import Phase, PhaseStart, append_event
+from raylm.runs.ownership import claim
 from raylm.runs.parents import link_parent, use_links
-from raylm.runs.run_dir import RunDir, begin_run, dump_used_settings, open_run_dir
-from raylm.runs.storage import take_over
+from raylm.runs.run_dir import MARKER, RunDir, begin_run, check_run_dir, dump_used_settings, open_run_dir
 from raylm.runs.trackers.uploader import has_unsent_metrics
 from raylm.storage.locks import work_folder
 from raylm.storage.urls import hide_secrets
@@ -146,9 +146,15 @@ def begin_attempt(run: OpenRun, data: PreparedData, layout: Layout, resources: R
     if not config.cluster.is_elastic:
         resources = replace(resources, num_workers=config.cluster.max_workers)
     _log_choices(run.resolved.requested, config, data)
-    earlier = read_attempts(run.dir.path) if config.training.resume else []
-    attempt = _describe_attempt(run, config, data, number=len(earlier))
+    attempt = _describe_attempt(run, config, data)
     _check_unchanged(run, attempt, data)
+    if run.dir.uri:  # another job may have been training there all along
+        check_run_dir(run.config)
+        claim(run.dir.store / MARKER, run.dir.token)
+        run = replace(run, resume_point=find_resume_point(run.config, run.dir))
+        _check_unchanged(run, attempt, data)
+    earlier = read_attempts(run.dir.path) if config.training.resume else []
+    attempt = replace(attempt, number=len(earlier), first_step=run.resume_point.step, origin=run.resume_point.origin)
     job = _make_job(run, config, data, attempt, resources)
     _log_resume(job, run.resume_point, earlier, data.order)
     if run.resume_point.earlier and _is_retokenized(run.resume_point.earlier, attempt, data):
@@ -158,7 +164,6 @@ def begin_attempt(run: OpenRun, data: PreparedData, layout: Layout, resources: R
             run.resume_point.earlier.version,
         )
 
-    take_over(run.dir)
     requested = run.resolved.requested
     begin_run(config.restore_auto(requested).replace({"data.cache": requested.data.cache}), run.dir)
     append_attempt(run.dir.path, attempt)
@@ -250,7 +255,7 @@ def _clear_outdated_windows(job: WorkerJob, num_windows: int) -> None:
         marker.touch()
 
 
-def _describe_attempt(run: OpenRun, config: TrainConfig, data: PreparedData, *, number: int) -> Attempt:
+def _describe_attempt(run: OpenRun, config: TrainConfig, data: PreparedData, *, number: int = 0) -> Attempt:
     resolved = run.resolved
     point = run.resume_point
     return Attempt(

@@ -38,7 +38,7 @@ from raylm.training.planning.hardware import Machines, find_machines
 from raylm.training.preflight import check_destination, check_run
 from raylm.training.resolve import ResolvedRun, resolve, resolve_with_tokenizer
 from raylm.training.result import TrainResult, report_finished_run, report_run
-from raylm.training.resume.point import name_output_in_advice
+from raylm.training.resume.point import locate_checkpoint, name_output_in_advice
 from raylm.training.snapshots import snapshot_into_run
 from raylm.training.supervisor import RunSupervisor, open_supervisor
 from raylm.utils.activity import listen_to_activity
@@ -77,7 +77,7 @@ def run_training(loaded: LoadedConfig[TrainConfig], *, owns_process: bool = Fals
 
             with _hold_checked_node(run, resources) as resources:
                 machines = find_machines(run.config, resources)
-                planned = keep_precision(run.config, machines, run.resume_point.checkpoint)
+                planned = keep_precision(run.config, machines, locate_checkpoint(run.config, run.dir))
                 layout = plan_layout(planned, data, machines, run.dir, resumes=bool(run.resume_point.step))
             job = begin_attempt(run, data, layout, resources)  # the first change to an earlier run
             job = link_parents(run.resolved, job)

@@ -1,7 +1,7 @@
 """Where a sweep is kept: a folder, or object storage with a working copy on the driver's node.
 
 In object storage, each trial is an ordinary stored run (runs/storage.py), and the driver uploads the sweep's own files
-whenever it writes them. There's no lock, so a resumed sweep takes over, and the earlier driver stops at its next write.
+whenever it writes them. There's no lock, so a resumed sweep takes over (runs/ownership.py).
 """
 
 import os
@@ -18,6 +18,7 @@ from raylm.runs import run_dir
 from raylm.runs.attempts import ATTEMPTS_FILE
 from raylm.runs.events import EVENTS_FILE
 from raylm.runs.metrics import METRICS_FILE
+from raylm.runs.ownership import cancel_uploads, check_claim, claim, write_as_owner
 from raylm.runs.run_dir import CONFIG_FILE, RunDir, locate_working_copies
 from raylm.runs.storage import restore_history
 from raylm.storage.filesystem import format_path, get_object_key, get_scheme, join_url
@@ -104,31 +105,32 @@ class SweepDir:
     def take_over(self) -> None:
         """Makes this driver a stored sweep's only writer, and fetches what an earlier one has written meanwhile."""
         if self.uri:
-            (self.store / MARKER).write_bytes(self.token.encode())
+            claim(self.store / MARKER, self.token)
             self._restore(claims_trials=True)
 
     def check_ownership(self) -> None:
-        """Raises RunDirError if a newer driver has taken over. Call it before changing anything that's stored."""
-        marker = self.store / MARKER
-        if self.uri and not (retry(marker.is_file) and retry(marker.read_text) == self.token):
-            remedy = "Give each job its own output."
-            raise RunDirError(str(self.store), "was deleted or taken over by a newer job.", remedy)
+        """Raises TakenOverError if a newer driver has taken over. Call it before deleting anything that's stored."""
+        if self.uri:
+            retry(check_claim, self.store / MARKER, self.token)
 
     def claim_trial(self, number: int) -> RunDir:
         """Returns a trial's run directory for this driver to write to. Any earlier workers can no longer save there."""
         run = replace(self.locate_trial(number), token=self.token)
         if self.uri:
-            self.check_ownership()
-            retry((run.store / run_dir.MARKER).write_bytes, self.token.encode())
+            retry(self._write, run.path / run_dir.MARKER, self.token.encode())
+            cancel_uploads(run.store)
         return run
 
     def upload(self, file: Path) -> str:
         """Stores a file that was just written below `path`, and returns its location."""
-        target = self.store / file.relative_to(self.path).as_posix()
         if self.uri:
-            self.check_ownership()
-            retry(copy_file, file, target)
-        return to_location(target)
+            retry(self._write, file, file.read_bytes())
+        return to_location(self.store / file.relative_to(self.path).as_posix())
+
+    def _write(self, file: Path, content: bytes) -> None:
+        store = self.store
+        assert isinstance(store, RemotePath)
+        write_as_owner(store, {file.relative_to(self.path).as_posix(): content}, self.check_ownership)
 
     def _restore(self, *, claims_trials: bool = False) -> None:
         for name in (TRIALS_FOLDER, SWEEP_FILE):

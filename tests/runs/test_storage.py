@@ -200,15 +200,35 @@ def test_settings_are_compared_before_the_first_checkpoint(train: Train, monkeyp
 
 def test_a_job_stops_when_a_newer_one_takes_over(train: Train, monkeypatch: pytest.MonkeyPatch) -> None:
     before_step(monkeypatch, 1, lambda: (parse_path(URI) / ".raylm-run").write_bytes(b"newer"))
-    with pytest.raises(CheckpointError, match="taken over by a newer job"):
+    with pytest.raises(CheckpointError, match="taken over by a newer job") as raised:
         train()
+    assert "resume" not in str(raised.value)
     assert list_stored_steps() == []
+    assert not read_files(parse_path(URI) / "checkpoints")
+
+
+def test_a_job_that_starts_slowly_continues_from_where_the_older_one_is_by_then(
+    train: Train, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    settings = ("export.enabled=false", "export.which=last", "checkpoint.keep_best=false")
+
+    def let_the_older_job_train(*_: object) -> None:
+        with pytest.MonkeyPatch.context() as patch:
+            monkeypatch.setattr("raylm.training.run.check_cluster", lambda *_: None)
+            patch.setenv("HF_HOME", "")  # restores the newer job's cache afterward
+            train(*settings, "max_steps=2")
+
+    train(*settings, "max_steps=1")
+    monkeypatch.setattr("raylm.training.run.check_cluster", let_the_older_job_train)
+    assert train(*settings).steps == 3
+    assert list_stored_steps() == [1, 2, 3]
+    assert [(one.number, one.first_step) for one in read_attempts(parse_path(URI))] == [(0, 0), (1, 1), (2, 2)]
 
 
 def test_a_job_that_was_overtaken_while_starting_changes_nothing(train: Train, monkeypatch: pytest.MonkeyPatch) -> None:
     metrics = parse_path(URI) / "metrics.jsonl"
     monkeypatch.setattr("raylm.training.run.check_cluster", lambda *_: metrics.write_bytes(b"other job"))
-    with pytest.raises(RunDirError, match="changed by another job"):
+    with pytest.raises(RunDirError, match="contains another run"):
         train("training.resume=null")
     assert metrics.read_bytes() == b"other job"
 
@@ -218,6 +238,8 @@ def test_a_replaced_job_leaves_the_newer_export_alone(tmp_path: Path) -> None:
     run = RunDir(tmp_path, "older", URI)
     (run.store / ".raylm-run").write_bytes(b"newer")
     (run.store / "export/config.json").write_bytes(b"newer")
+    run.export.mkdir()
+    (run.export / "config.json").write_bytes(b"older")
     with pytest.raises(RunDirError, match="taken over"):
         store_model(run, run.export)
     assert read_files(run.store / "export") == {"config.json": b"newer"}

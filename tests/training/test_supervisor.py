@@ -120,8 +120,9 @@ def test_rows_are_uploaded_once(tmp_path: Path, bucket: Any) -> None:
     uploads = []
 
     def record(app: flask.Flask, response: flask.Response) -> None:
-        if flask.request.method == "PUT" and "/rows/" in flask.request.path and not flask.request.path.endswith("/"):
-            uploads.append(flask.request.path)
+        path = flask.request.path
+        if flask.request.method == "PUT" and path.startswith("/data/run/rows/") and not path.endswith("/"):
+            uploads.append(path)
 
     with flask.request_finished.connected_to(record):
         for step in (1, 2, 3):

@@ -10,7 +10,7 @@ import contextlib
 import json
 import math
 import shutil
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, cast
 
@@ -158,8 +158,11 @@ def format_export_command(run: AnyPath, step: int | str | None) -> str:
     return format_command(["raylm", "export", shorten_paths(to_location(run)), *options])
 
 
-def prune_checkpoints(root: AnyPath, *, keep_last: int, keep_best: bool) -> None:
-    """Deletes all checkpoints except the newest `keep_last` and, with keep_best, the best one of each score name."""
+def prune_checkpoints(
+    root: AnyPath, *, keep_last: int, keep_best: bool, check: Callable[[], None] = lambda: None
+) -> None:
+    """Deletes all checkpoints except the newest `keep_last` and, with keep_best, the best one of each score name.
+    Calls `check` before each deletion."""
     checkpoints = list_checkpoints(root)
     keep = set(checkpoints[-keep_last:])
     if keep_best:
@@ -169,6 +172,7 @@ def prune_checkpoints(root: AnyPath, *, keep_last: int, keep_best: bool) -> None
                 keep.add(root / format_checkpoint_name(best.step))
     for path in checkpoints:
         if path not in keep:
+            check()
             remove_checkpoint(path)
 
 

@@ -3,7 +3,8 @@
 On each rank, a thread streams its ranges of the state (or a copy, if training goes on) to a shard, and then writes a
 receipt. Rank 0 waits for all receipts and writes checkpoint.json, so a checkpoint counts only when it's complete. Each
 group of workers has a token that keeps out the files of a lost group. On disk, the token names a hidden folder that is
-renamed at the end. Object storage can't rename, so there it's part of the file names.
+renamed at the end. Object storage can't rename, so there it's part of the file names, and checkpoint.json is
+copied into place, which fails once newer workers have deleted the unfinished checkpoint (runs/ownership.py).
 
 Ray Train's checkpoint upload would replace only the receipts, and a worker that runs without Ray would still need them.
 """
@@ -22,7 +23,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from raylm.errors import CheckpointError, RaylmError
+from raylm.errors import CheckpointError, RaylmError, TakenOverError
 from raylm.runs.checkpoints.layout import (
     META_FILE,
     CheckpointMeta,
@@ -32,6 +33,7 @@ from raylm.runs.checkpoints.layout import (
     prune_checkpoints,
     remove_checkpoint,
 )
+from raylm.runs.ownership import publish
 from raylm.storage.remote_path import (
     CHUNK_BYTES,
     AnyPath,
@@ -50,8 +52,6 @@ if TYPE_CHECKING:
     from raylm.runs.checkpoints.state import TensorRange
 
 _POLL_S = 0.05
-_RECEIPTS = "receipts"
-"""Receipts have their own folder, since S3 deletes a whole folder with a few requests."""
 MAX_FILE_BYTES = 50 * 10**9
 """A larger shard is split into several files, because an S3 upload can have only 10,000 parts."""
 
@@ -73,6 +73,7 @@ class CheckpointWriter:
         keep_best: bool = False,
         send_history: Callable[[], None] = lambda: None,
         store_history: Callable[[], None] = lambda: None,
+        check_ownership: Callable[[], None] = lambda: None,
         on_complete: Callable[[int], None] = lambda step: None,
     ) -> None:
         """Deletes the incomplete checkpoints in `root`, on rank 0.
@@ -86,17 +87,20 @@ class CheckpointWriter:
             keep_best: Whether the best checkpoint is kept in addition.
             send_history: Called on each rank before its shard counts.
             store_history: Called on rank 0 after that, so a checkpoint is never ahead of the stored metrics.
+            check_ownership: Called on rank 0 between choosing what to delete and deleting it.
             on_complete: Called on rank 0 with the step of each complete checkpoint.
         """
         self._on_complete = on_complete
         self._send_history = send_history
         self._store_history = store_history
+        self._check_ownership = check_ownership
         self._durable = durable
         self._dtype = dtype
         self._root = root
         self._rank = rank
         self._world_size = world_size
         self._token = token
+        self._receipts = f"{token}-receipts"  # a folder, since S3 deletes a whole one with a few requests
         self._asynchronous = asynchronous
         self._keep_last = keep_last
         self._keep_best = keep_best
@@ -105,7 +109,7 @@ class CheckpointWriter:
         self.written_bytes = 0
         """Grows as long as a write makes progress."""
         if rank == 0:
-            retry(_delete_leftovers, root)
+            retry(_delete_leftovers, root, check_ownership)
 
     def save(self, ranges: "Mapping[str, TensorRange]", meta: CheckpointMeta, *, copy: bool = True) -> None:
         """Waits for the previous write, then starts writing a checkpoint.
@@ -157,7 +161,15 @@ class CheckpointWriter:
                 self._complete(folder, target, meta)
                 self._on_complete(meta.step)
                 if self._keep_last is not None:
-                    retry(partial(prune_checkpoints, self._root, keep_last=self._keep_last, keep_best=self._keep_best))
+                    prune = partial(
+                        prune_checkpoints,
+                        keep_last=self._keep_last,
+                        keep_best=self._keep_best,
+                        check=self._check_ownership,
+                    )
+                    retry(prune, self._root)
+        except TakenOverError as error:
+            self._error = CheckpointError(error.where, error.problem, error.remedy)
         except Exception as error:
             if self._rank == 0 and isinstance(folder, Path):
                 shutil.rmtree(folder, ignore_errors=True)
@@ -174,9 +186,9 @@ class CheckpointWriter:
 
     def _write_rank_files(self, folder: AnyPath, tensors: "dict[str, Tensor]", shapes: dict[str, list[int]]) -> None:
         """Writes this rank's shard, and then its receipt, which describes the shard or says why there is none."""
-        make_folder(folder / _RECEIPTS)
+        make_folder(folder / self._receipts)
         name = self._name_shard(self._rank)
-        receipt = folder / _RECEIPTS / f"{name}.json"
+        receipt = folder / self._receipts / f"{name}.json"
         try:
             parts = _split_shard(name, tensors)
             files = {file: retry(self._write_shard, folder / file, part) for file, part in parts.items()}
@@ -209,16 +221,28 @@ class CheckpointWriter:
 
     def _complete(self, folder: AnyPath, target: AnyPath, meta: CheckpointMeta) -> None:
         """Waits for all shards, however long they take: the watchdog finds stuck ranks (callbacks/heartbeat.py)."""
-        paths = [folder / _RECEIPTS / f"{self._name_shard(rank)}.json" for rank in range(self._world_size)]
+        paths = [folder / self._receipts / f"{self._name_shard(rank)}.json" for rank in range(self._world_size)]
         for rank, receipt in enumerate(map(json.loads, _wait_for_contents(paths))):
             if "error" in receipt:
                 raise OSError(f"rank {rank}: {receipt['error']}")
             meta = replace(meta, files=meta.files | receipt["files"], shapes=meta.shapes | receipt["shapes"])
-        retry(self._store_history)
-        retry(_write_json, folder / META_FILE, asdict(meta))
-        retry(_delete_unlisted_files, folder, meta)
         if isinstance(folder, Path):
+            self._store_history()
+            _write_json(folder / META_FILE, asdict(meta))
+            delete_path(folder / self._receipts)
             _rename_durably(folder, target.name)
+            return
+        staged = folder / self._receipts / META_FILE
+        retry(_write_json, staged, asdict(meta))
+        entries = retry(folder.glob, "*")  # before storing the history confirms that no newer job has written here
+        try:
+            retry(self._store_history)
+            retry(publish, staged, folder / META_FILE)
+        except TakenOverError:
+            list(map_in_threads(delete_path, [path for path in entries if self._token in path.name]))
+            raise
+        unlisted = [path for path in entries if path.name not in (META_FILE, *meta.files)]
+        list(map_in_threads(partial(retry, delete_path), unlisted))
 
 
 def _split_shard(name: str, tensors: "dict[str, Tensor]") -> "dict[str, dict[str, Tensor]]":
@@ -232,22 +256,16 @@ def _split_shard(name: str, tensors: "dict[str, Tensor]") -> "dict[str, dict[str
     return files
 
 
-def _delete_leftovers(root: AnyPath) -> None:
+def _delete_leftovers(root: AnyPath, check_ownership: Callable[[], None]) -> None:
     """Deletes the unfinished checkpoints of lost workers."""
     if isinstance(root, Path):
         for leftover in root.glob(".step-*"):
             shutil.rmtree(leftover, ignore_errors=True)
         return
-    for folder in list_checkpoint_folders(root):
-        if not (folder / META_FILE).is_file():
-            folder.delete()
-
-
-def _delete_unlisted_files(folder: AnyPath, meta: CheckpointMeta) -> None:
-    """Deletes the receipts, and the shards of other groups of workers."""
-    delete_path(folder / _RECEIPTS)
-    unlisted = [path for path in folder.glob("*.safetensors") if path.name not in meta.files]
-    list(map_in_threads(delete_path, unlisted))
+    unfinished = [folder for folder in list_checkpoint_folders(root) if not (folder / META_FILE).is_file()]
+    check_ownership()
+    for folder in unfinished:
+        folder.delete()
 
 
 def _write_json(path: AnyPath, content: Mapping[str, object]) -> None:

@@ -41,6 +41,12 @@ T = TypeVar("T")
 
 REFUSAL_TTL_S = 60.0
 """Seconds until a refused version is tried again, since the reason may have passed, such as a lack of memory."""
+_MAX_COPIES = 3
+"""How many versions one check tries, if each is replaced while it's copied."""
+
+
+class _ReplacedError(ServingError):
+    """An adapter's files have changed while they were copied."""
 
 
 class UnknownAdapterError(ServingError):
@@ -164,7 +170,7 @@ class AdapterPool:
         adapter.current = None
         await self._delete_unused_copies(adapter)
 
-    async def _refresh(self, adapter: _Adapter) -> None:
+    async def _refresh(self, adapter: _Adapter, num_tries: int = _MAX_COPIES) -> None:
         """Loads the adapter if its files are new or have changed. If that fails, keeps any version already loaded."""
         name = adapter.name
         version = None
@@ -178,6 +184,9 @@ class AdapterPool:
                 adapter.copies.append(adapter.current)
                 adapter.error = None
         except Exception as error:  # requests raise it, since nobody awaits this task
+            if isinstance(error, _ReplacedError) and num_tries > 1:
+                await self._refresh(adapter, num_tries - 1)
+                return
             if isinstance(error, ModelError):
                 adapter.refused_version = version
                 adapter.refused_until_s = time.monotonic() + REFUSAL_TTL_S
@@ -236,7 +245,7 @@ class AdapterPool:
             self._store.copy(name, folder)
         finally:
             if self._store.read_version(name) != version:
-                raise ServingError(f"adapter {name}", "its files are being written.", "Try again.")
+                raise _ReplacedError(f"adapter {name}", "its files are being written.", "Try again.")
         translate_for_vllm(folder, folder, self._linear)
         self._on_load(name, folder)
         return rank

@@ -78,8 +78,6 @@ class Checkpoints(Callback):
             minutes=config.interval_minutes,
         )
         self._saved_at = time.monotonic()
-        if strategy.rank == 0:  # rank 0's writer deletes unfinished uploads, so the run must still be ours
-            retry(check_ownership, job.run_dir)
         # A random name that all ranks share: the sum over ranks broadcasts rank 0's number.
         token = torch.tensor(secrets.randbits(60) if strategy.rank == 0 else 0, device=strategy.device)
         self._writer = CheckpointWriter(
@@ -91,6 +89,7 @@ class Checkpoints(Callback):
             keep_best=config.keep_best,
             send_history=self._channel.flush,
             store_history=lambda: self._channel.supervisor.store_history(self._channel.group),
+            check_ownership=partial(check_ownership, job.run_dir),
             on_complete=partial(_announce, run, self._channel),
         )
 

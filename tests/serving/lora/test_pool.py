@@ -143,15 +143,34 @@ def test_a_version_that_the_engine_once_rejected_is_tried_again(
     wait_until(lambda: pool.get("one") is not first, "the new version is served")
 
 
+def test_an_adapter_that_is_replaced_during_its_first_load_is_copied_again(
+    adapter_root: Path, served_model_dir: Path, two_versions: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    copy = AdapterStore.copy
+
+    def copy_and_replace(*given: Any) -> None:
+        copy(*given)
+        monkeypatch.setattr(AdapterStore, "copy", copy)
+        replace_adapter(adapter_root / "one", two_versions / "v2")
+
+    monkeypatch.setattr(AdapterStore, "copy", copy_and_replace)
+    pool, engine = pool_of(adapter_root, tmp_path, served_model_dir, fresh_s=60)
+    with run_pool(pool) as running, running.use("one") as adapter:
+        assert Path(adapter.lora_path, WEIGHTS).read_bytes() == (two_versions / "v2" / WEIGHTS).read_bytes()
+    assert len(engine.loads) == 1
+
+
 def test_files_that_are_being_written_are_not_loaded(
     adapter_root: Path, served_model_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     weights = adapter_root / "one" / WEIGHTS
+    content = weights.read_bytes()
+    versions = iter([content, content, content, content[:-4]])  # each write has a new time
     copy = AdapterStore.copy
 
     def copy_and_write(*given: Any) -> None:
         copy(*given)
-        weights.write_bytes(weights.read_bytes()[:-4])
+        weights.write_bytes(next(versions))
 
     monkeypatch.setattr(AdapterStore, "copy", copy_and_write)
     for error, message in ((ServingError, "are being written"), (ModelError, "is not a complete safetensors file")):

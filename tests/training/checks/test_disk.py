@@ -5,6 +5,7 @@ import math
 import shutil
 import tempfile
 from pathlib import Path
+from typing import Any
 from unittest import mock
 
 import pytest
@@ -130,9 +131,9 @@ def test_the_peak_is_that_of_a_real_run(tiny_model_dir: Path, tmp_path: Path) ->
     settings += ["max_steps=6", "global_batch_size=2"]
     counts = []
 
-    def count_and_prune(root: Path, *, keep_last: int, keep_best: bool) -> None:
+    def count_and_prune(root: Path, **options: Any) -> None:
         counts.append(len(list_checkpoints(root)))
-        prune_checkpoints(root, keep_last=keep_last, keep_best=keep_best)
+        prune_checkpoints(root, **options)
 
     with mock.patch.object(writer, "prune_checkpoints", count_and_prune):
         run_in_process(make_config(tiny_model_dir, tmp_path / "real", *settings), Rows())
