@@ -156,9 +156,9 @@ class CheckpointWriter:
         target = self._root / format_checkpoint_name(meta.step)
         folder = target if isinstance(target, RemotePath) else self._root / f".{target.name}.{self._token}"
         try:
-            self._write_rank_files(folder, tensors, shapes)
+            files = self._write_rank_files(folder, tensors, shapes)
             if self._rank == 0:
-                self._complete(folder, target, meta)
+                self._complete(folder, target, replace(meta, files=meta.files | files, shapes=meta.shapes | shapes))
                 self._on_complete(meta.step)
                 if self._keep_last is not None:
                     prune = partial(
@@ -184,8 +184,10 @@ class CheckpointWriter:
         name = format_state_file_name(rank, self._world_size)
         return f"{self._token}-{name}" if isinstance(self._root, RemotePath) else name
 
-    def _write_rank_files(self, folder: AnyPath, tensors: "dict[str, Tensor]", shapes: dict[str, list[int]]) -> None:
-        """Writes this rank's shard, and then its receipt, which describes the shard or says why there is none."""
+    def _write_rank_files(
+        self, folder: AnyPath, tensors: "dict[str, Tensor]", shapes: dict[str, list[int]]
+    ) -> dict[str, dict[str, int | str]]:
+        """Writes this rank's shard and returns its files. A receipt tells rank 0 about them, or why there are none."""
         make_folder(folder / self._receipts)
         name = self._name_shard(self._rank)
         receipt = folder / self._receipts / f"{name}.json"
@@ -197,7 +199,9 @@ class CheckpointWriter:
             with contextlib.suppress(OSError, RaylmError):
                 _write_json(receipt, {"error": str(error)})
             raise
-        retry(_write_json, receipt, {"files": files, "shapes": shapes})
+        if self._rank > 0:
+            retry(_write_json, receipt, {"files": files, "shapes": shapes})
+        return files
 
     def _write_shard(self, path: AnyPath, tensors: "dict[str, Tensor]") -> dict[str, int | str]:
         """Returns the shard's entry in `CheckpointMeta.files`."""
@@ -221,8 +225,8 @@ class CheckpointWriter:
 
     def _complete(self, folder: AnyPath, target: AnyPath, meta: CheckpointMeta) -> None:
         """Waits for all shards, however long they take: the watchdog finds stuck ranks (callbacks/heartbeat.py)."""
-        paths = [folder / self._receipts / f"{self._name_shard(rank)}.json" for rank in range(self._world_size)]
-        for rank, receipt in enumerate(map(json.loads, _wait_for_contents(paths))):
+        paths = [folder / self._receipts / f"{self._name_shard(rank)}.json" for rank in range(1, self._world_size)]
+        for rank, receipt in enumerate(map(json.loads, _wait_for_contents(paths)), start=1):
             if "error" in receipt:
                 raise OSError(f"rank {rank}: {receipt['error']}")
             meta = replace(meta, files=meta.files | receipt["files"], shapes=meta.shapes | receipt["shapes"])

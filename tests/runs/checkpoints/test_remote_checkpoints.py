@@ -93,18 +93,18 @@ def test_a_checkpoint_counts_only_with_all_shards_of_its_own_group(root: RemoteP
 
 
 def test_receipts_are_read_together_and_deleted_together(root: RemotePath) -> None:
-    """The server holds each of the other ranks' receipts until all three have been asked for."""
+    """The server holds each receipt after rank 1's until both have been asked for."""
     writers = [CheckpointWriter(root, rank=rank, world_size=4, asynchronous=False) for rank in range(4)]
     for rank in (1, 2, 3):
         save(writers[rank], float(rank), start=2 * rank, size=8)
-    all_asked = threading.Barrier(3, timeout=10)
+    all_asked = threading.Barrier(2, timeout=10)
     deleted = []
 
     def watch(app: flask.Flask) -> None:
         request = flask.request
         if request.method == "DELETE":
             deleted.append(request.path)
-        if request.method == "GET" and request.path.endswith(".json") and "00000-of" not in request.path:
+        if request.method == "GET" and request.path.endswith(".json") and "00001-of" not in request.path:
             all_asked.wait()
 
     with flask.request_started.connected_to(watch):
