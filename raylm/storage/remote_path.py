@@ -202,6 +202,23 @@ class RemotePath:
 
         target._change("written", move)
 
+    def copy_to(self, target: "RemotePath") -> None:
+        """Has the storage copy the file within its bucket, in one step. S3 allows that up to 5 GiB."""
+        is_missing = False
+
+        def copy() -> None:
+            nonlocal is_missing
+            try:
+                resolve_filesystem(self.url, is_slow=True)[0].copy_file(self._path, target._path)
+            except OSError:
+                is_missing = not self._request_info().is_file
+                if not is_missing:
+                    raise
+
+        target._change("written", copy)
+        if is_missing:
+            raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), str(self))
+
     def delete(self) -> None:
         """Deletes the file or folder, if it exists."""
 

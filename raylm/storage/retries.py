@@ -46,7 +46,7 @@ def fail_fast() -> Iterator[None]:
 
 @contextmanager
 def check_before_writes(check: Callable[[], None]) -> Iterator[None]:
-    """Within the block, calls `check` before each try to write, move or delete an object. It may read, and raise."""
+    """Within the block, calls `check` before each try to write, copy, move or delete. It may read, and raise."""
     token = write_check.set(check)
     try:
         yield

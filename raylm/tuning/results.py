@@ -25,6 +25,7 @@ from raylm.runs.run_dir import RunDir, record_locations
 from raylm.storage.files import write_atomically
 from raylm.storage.filesystem import get_scheme
 from raylm.storage.remote_path import delete_path, parse_path, to_location
+from raylm.storage.retries import check_before_writes
 from raylm.storage.urls import hide_secrets
 from raylm.training.launch.export_task import run_export
 from raylm.training.resolve import make_inputs_absolute
@@ -182,7 +183,8 @@ def finish_sweep(configs: TrialConfigs, trials: Collection[Trial], *, interrupte
     else:
         for link in (sweep_dir.store / BEST_FILE, sweep_dir.store / BEST):
             if link.is_symlink() or link.is_file():
-                delete_path(link)
+                with check_before_writes(sweep_dir.check_ownership):
+                    delete_path(link)
     report = sweep_dir.upload(write_sweep_report(sweep_dir.path, trials, ranking, mode))
     return replace(result, ranking=ranking, report=report)
 
@@ -196,8 +198,8 @@ def prune_trials(configs: TrialConfigs, trials: Collection[Trial]) -> set[int]:
     losers = {trial.number for trial in rank_trials(completed, configs.metric, configs.config.mode)[1:]}
     for number in losers:
         for checkpoint in list_checkpoints(configs.dir.locate_trial(number).checkpoints):
-            configs.dir.check_ownership()
-            remove_checkpoint(checkpoint)
+            with check_before_writes(configs.dir.check_ownership):
+                remove_checkpoint(checkpoint)
     return losers
 
 

@@ -182,6 +182,29 @@ def test_a_large_upload_may_take_long_to_complete(monkeypatch: pytest.MonkeyPatc
         RemotePath.from_url("s3://data/a").write_bytes(bytes(11 * 2**20))
 
 
+def test_a_copy_may_take_long_and_is_repeated_unless_its_source_is_missing(monkeypatch: pytest.MonkeyPatch) -> None:
+    copies = []
+
+    def fail_then_delay(number: int) -> str | None:
+        if "x-amz-copy-source" in flask.request.headers:
+            copies.append(number)
+            if len(copies) == 1:
+                return "SlowDown"
+            if len(copies) == 2:
+                time.sleep(3)
+        return None
+
+    monkeypatch.setattr(filesystem, "_RESPONSE_S", 1)
+    folder = RemotePath.from_url("s3://data/folder")
+    (folder / "a").write_bytes(b"a")
+    with inject(fail_then_delay):
+        (folder / "a").copy_to(folder / "b")
+        with pytest.raises(FileNotFoundError):
+            (folder / "absent").copy_to(folder / "b")
+    assert len(copies) == 3
+    assert (folder / "b").read_bytes() == b"a"
+
+
 def test_the_bucket_can_be_in_the_host_name(s3_server: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """curl resolves every name under localhost to this machine."""
     monkeypatch.setenv("AWS_ENDPOINT_URL", s3_server.replace("127.0.0.1", "localhost"))
