@@ -169,6 +169,10 @@ class CheckpointError(RaylmError):
     """A checkpoint can't be written, is incomplete, or was saved with a different configuration."""
 
 
+class CheckpointWriteError(CheckpointError, RunDirError):
+    """The run's disk or bucket didn't take a checkpoint."""
+
+
 class ClusterError(RaylmError):
     """The cluster is unreachable or doesn't have enough resources."""
 

@@ -150,7 +150,7 @@ def _sweep(options: Namespace) -> int:
         return 2
     if result.signal:
         return 128 + result.signal
-    return 3 if result.export_failed else 0
+    return 3 if result.export_failed or result.is_cut_short else 0
 
 
 def _print_outline(source: str | None, overrides: list[str], *, as_json: bool) -> None:

@@ -242,7 +242,7 @@ def sweep(
 
     Raises:
         ConfigError: A sweep or trial setting is invalid.
-        RunDirError: `output` cannot be written, or belongs to another sweep.
+        RunDirError: `output` belongs to another sweep, or its disk or bucket fails. After that, the sweep can resume.
         ClusterError: The cluster cannot be reached, or has no room for a trial.
 
     Example:

@@ -2,6 +2,7 @@
 
 import logging
 import time
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -14,8 +15,9 @@ from raylm.cluster.placement import Demand
 from raylm.cluster.ray_internals import has_pending_placement_group
 from raylm.cluster.waiting import ResourceWait, describe_wait
 from raylm.config.shared import ClusterConfig
+from raylm.config.sweep import LEARNING_RATE_KEY
 from raylm.console.progress import ProgressLines, RunProgress
-from raylm.errors import DataError, last_line
+from raylm.errors import ConfigError, DataError, RunDirError, last_line
 from raylm.runs.attempts import read_attempts
 from raylm.runs.checkpoints.layout import find_newest_step
 from raylm.runs.control import STOP_FILE
@@ -24,7 +26,12 @@ from raylm.runs.run_dir import RunDir
 from raylm.runs.storage import upload_history
 from raylm.runs.trackers.uploader import Uploader, join_uploaders, start_uploaders
 from raylm.storage.remote_path import retry
-from raylm.training.launch.failures import describe_lost_workers, find_first_step_crash
+from raylm.training.launch.failures import (
+    describe_failure,
+    describe_lost_workers,
+    find_first_step_crash,
+    is_storage_fault,
+)
 from raylm.training.launch.ray_train import free_placement_group
 from raylm.tuning.results import prune_trials
 from raylm.tuning.search import count_trials
@@ -32,6 +39,7 @@ from raylm.tuning.space import Settings, format_settings
 from raylm.tuning.trainable import TrialDivergedError, TrialFailedError
 from raylm.tuning.trial_configs import TrialConfigs
 from raylm.tuning.trials import TRIAL_FILE, Trial, TuneResult, find_best, read_trials, write_trial
+from raylm.tuning.walk import find_first_rate
 from raylm.utils.display import ProgressLine
 from raylm.utils.formatting import quote_argument
 from raylm.version import __version__
@@ -65,6 +73,8 @@ class TrialRecorder(JsonLoggerCallback):
         self.configs = configs
         self.trials = read_trials(configs.dir.path)
         self.is_interrupted = False
+        self.storage_fault: RunDirError | None = None
+        """What has interrupted the sweep, unless that was a signal."""
         self.stopper = _Switch()
         self.cluster = cluster
         self._fingerprint = fingerprint
@@ -78,7 +88,8 @@ class TrialRecorder(JsonLoggerCallback):
         self._uploaders: dict[int, list[Uploader]] = {}
         self._pruned: set[int] = set()
         self._precision: str | None = None
-        self._reasons: dict[TuneTrial, str] = {}
+        self._reasons: dict[TuneTrial, str | None] = {}
+        """Why each trial has failed. None after a storage fault, which leaves it unfinished."""
         self._saved_steps: dict[TuneTrial, int] = {}
         for name, digest in fingerprint.items():
             if any(trial.reports and trial.fingerprint.get(name) != digest for trial in self.trials.values()):
@@ -94,7 +105,13 @@ class TrialRecorder(JsonLoggerCallback):
     def add_trial(self, number: int, settings: Settings) -> None:
         """Creates a new trial's folder."""
         self.configs.dir.claim_trial(number)
-        self._save(Trial(number, settings))
+        trial = Trial(number, settings, has_comparable_loss=self.configs.has_comparable_loss)
+        if self.configs.config.search_name == "walk":
+            trial.start_rate = find_first_rate(settings, self.trials)
+        elif LEARNING_RATE_KEY in settings:
+            with suppress(ConfigError):  # the user's own optimizer has no default
+                trial.start_rate = self.configs.find_start_rate(settings)
+        self._save(trial)
 
     def may_add(self, number: int) -> bool:
         """Returns whether the budget allows a new trial with this number."""
@@ -149,9 +166,9 @@ class TrialRecorder(JsonLoggerCallback):
         if self._is_over():
             (run_dir / STOP_FILE).touch()
             return
-        self.configs.dir.check_ownership()  # also waits for an outage to pass before a trial is restarted
+        self.configs.dir.check_ownership()
         if self._retries_failed and stored.state == "failed":
-            stored = Trial(stored.number, stored.settings, reports=stored.reports, stop_step=stored.stop_step)
+            stored = replace(stored, state="unfinished", reason="", has_diverged=False)
             self._save(stored)
         if not stored.has_ended and stored.number not in self._running:
             step = retry(find_newest_step, self.configs.dir.locate_trial(stored.number).checkpoints)
@@ -179,7 +196,14 @@ class TrialRecorder(JsonLoggerCallback):
             trial.max_failures = trial.num_failures + self.cluster.max_failures
         attempts = read_attempts(run.path)
         starts_from_zero = bool(attempts) and attempts[-1].first_step == 0  # each restart is an attempt
-        if isinstance(cause := getattr(error, "cause", error), TrialFailedError):
+        cause = getattr(error, "cause", error)
+        if is_storage_fault(cause) and not isinstance(cause, TrialFailedError):
+            trial.max_failures = 0
+            self._reasons[trial] = None
+            remedy = f"To continue the sweep: raylm sweep --resume {quote_argument(self.configs.dir)}"
+            self.storage_fault = RunDirError(f"trial {int(str(trial))} is unfinished", describe_failure(cause), remedy)
+            self.interrupt()
+        elif isinstance(cause, TrialFailedError):
             trial.max_failures = 0
             self._reasons[trial] = str(cause)
             if isinstance(cause, TrialDivergedError):
@@ -197,16 +221,16 @@ class TrialRecorder(JsonLoggerCallback):
     def on_trial_error(self, iteration: int, trials: list[TuneTrial], trial: TuneTrial, **info: object) -> None:
         """Marks a trial as failed, and clears its metrics so that Tune's `get_best_result` can't pick it."""
         stored = self.trials[int(str(trial))]
-        if not stored.has_ended:
+        if not stored.has_ended and (reason := self._explain(trial)) is not None:
             stored.state = "failed"
-            stored.reason = self._explain(trial)
+            stored.reason = reason
             self._save(stored)
         trial.metric_analysis.clear()
         self._end(trial, stored)
 
-    def _explain(self, trial: TuneTrial) -> str:
+    def _explain(self, trial: TuneTrial) -> str | None:
         # If the trial's actor never started, the reason is only in Tune's error file.
-        return self._reasons.pop(trial, "") or last_line(Path(trial.error_file).read_text())
+        return self._reasons.pop(trial) if trial in self._reasons else last_line(Path(trial.error_file).read_text())
 
     def describe_progress(self) -> ProgressLines:
         """Returns the sweep's progress, and a line for each running trial."""

@@ -78,6 +78,7 @@ class SweepResult(ReadableResult):
         best_config: Path of best.yaml, a training configuration with its hyperparameters.
         export_dir: Folder of its exported model.
         export_failed: Whether `export_best` asked for that model, but it couldn't be written.
+        is_cut_short: Whether a failed trial ended a walk, so that a better learning rate may have been missed.
         signal: For `--json`: 2 after Ctrl-C, 15 after SIGTERM, or None. `raylm.sweep` raises instead.
 
     Example:
@@ -104,6 +105,7 @@ class SweepResult(ReadableResult):
     export_dir: str | None = None
     export_failed: bool = False
     signal: int | None = None
+    is_cut_short: bool = False
 
     @property
     def result_grid(self) -> "ResultGrid":
@@ -153,7 +155,10 @@ class SweepResult(ReadableResult):
         if self.export_dir and self.is_above_default:
             rows.append(("note", _FORGETTING))
             rows.append(("check it", f"raylm evaluate {sweep} {_GENERAL_TASKS}"))
-        if self.interrupted:
+        if self.is_cut_short:
+            rows.append(("cut short", "A failed trial ended the walk, so a better learning rate may have been missed."))
+            rows.append(("retry it", f"raylm sweep --resume {sweep} --retry-failed"))
+        elif self.interrupted:
             rows.append(("resume it", f"raylm sweep --resume {sweep}"))
         return "\n".join([*lines, format_labeled([(label, shorten_paths(text)) for label, text in rows])])
 
@@ -184,7 +189,8 @@ def finish_sweep(configs: TrialConfigs, trials: Collection[Trial], *, interrupte
             if link.is_symlink() or link.is_file():
                 delete_path(link)
     report = sweep_dir.upload(write_sweep_report(sweep_dir.path, trials, ranking, mode))
-    return replace(result, ranking=ranking, report=report)
+    is_cut_short = configs.config.search_name == "walk" and any(trial.has_failed_otherwise for trial in trials)
+    return replace(result, ranking=ranking, report=report, is_cut_short=is_cut_short)
 
 
 def prune_trials(configs: TrialConfigs, trials: Collection[Trial]) -> set[int]:

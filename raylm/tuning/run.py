@@ -351,7 +351,9 @@ def _run(
                 show_progress(recorder.describe_progress),
             ):
                 run_on_tune(recorder, data, resources, machines, concurrency)
-        except Exception:  # a user's searcher or scheduler can raise anything; save the results so far first
+            if recorder.storage_fault:
+                raise recorder.storage_fault
+        except Exception:  # also a user's searcher or scheduler, which can raise anything; save the results so far
             finish_sweep(configs, recorder.trials.values(), interrupted=True)
             raise
         result = finish_sweep(configs, recorder.trials.values(), interrupted=recorder.is_interrupted)

@@ -19,9 +19,9 @@ from ray.tune import Trainable
 
 from raylm.cluster.connection import WORKER_ENVIRONMENT, quiet_ray
 from raylm.console.worker_log import set_up_worker_logging
-from raylm.errors import ClusterError, DivergenceError, RaylmError, StorageError, TrainingError
+from raylm.errors import ClusterError, DivergenceError, RaylmError, TrainingError
 from raylm.runs.attempts import read_attempts
-from raylm.runs.checkpoints.layout import find_newest_step
+from raylm.runs.checkpoints.layout import compute_tie_break, find_newest_step
 from raylm.runs.control import REQUESTED, STOP_FILE
 from raylm.runs.run_dir import MARKER, RunDir
 from raylm.runs.storage import keep_history_stored
@@ -31,7 +31,7 @@ from raylm.trainer.job import Resources, WorkerResult
 from raylm.trainer.supervisor import Decision, ScoreReport
 from raylm.training.attempt import OpenRun, begin_attempt, open_run
 from raylm.training.checks.cluster import check_device
-from raylm.training.launch.failures import describe_failure, find_non_retryable_error, record_failure
+from raylm.training.launch.failures import describe_failure, find_non_retryable_error, is_storage_fault, record_failure
 from raylm.training.launch.startup import import_model_code
 from raylm.training.planning.hardware import Machines
 from raylm.training.result import write_end_event
@@ -140,7 +140,7 @@ class SweepTrial(Trainable):
         except Exception as error:  # once it's raised again, Tune replaces the actor, whose GPU may be in a bad state
             if isinstance(error, ClusterError) and (run_dir / STOP_FILE).exists():
                 return False  # it was stopped while waiting for its workers, and can resume
-            if find_non_retryable_error([error]) and not isinstance(error, StorageError):  # an outage may pass
+            if find_non_retryable_error([error]) and not is_storage_fault(error):
                 kind = TrialDivergedError if isinstance(error, DivergenceError) else TrialFailedError
                 raise kind(describe_trial_failure(error)) from error
             raise
@@ -308,4 +308,5 @@ class RunningTrial:
             metrics={name: number for name, number in report.metrics.items() if math.isfinite(number)},
             step_s=report.step_s,
             optimizer_bytes=report.optimizer_bytes,
+            tie_break=compute_tie_break(report.metrics),
         )

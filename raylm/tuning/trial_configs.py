@@ -54,6 +54,8 @@ MANAGED_SETTINGS = ("run.output", "run.overwrite", "training.resume", "export.en
 """Settings that the sweep sets for each trial."""
 _DEFINED_BY = {"loss": "objective", "reward": "rollout.rewards"}
 """For each kind of metric, the setting that determines what it measures."""
+_CHANGE_THE_LOSS = ("objective", "data", "model", "lora.adapter", "rollout")
+"""Settings that can change what the validation loss measures: its formula, its tokens or its reference model."""
 NUM_SAMPLES = 256
 """Number of random points that are checked before the first trial, unless the search is a grid."""
 Samples = list[tuple[Settings, ResolvedRun]]
@@ -142,6 +144,7 @@ class TrialConfigs:
         """Seed for the search."""
         self.metric = self.config.metric or ("eval/loss" if first_config.data.has_evaluation else "train/loss")
         """Metric by which trials are compared."""
+        self.has_comparable_loss = not any(key.startswith(_CHANGE_THE_LOSS) for key in self.config.space)
         _check_metric(self.metric, first_config)
 
     def _check_keys(self) -> None:
@@ -301,14 +304,14 @@ class TrialConfigs:
         if self.config.search_name == "walk":
             for point in points:
                 start = read_positive_number(point, LEARNING_RATE_KEY)
-                point[LEARNING_RATE_KEY] = start or self._find_start_rate(point)
+                point[LEARNING_RATE_KEY] = start or self.find_start_rate(point)
             given = read_positive_number(self.base_settings, LEARNING_RATE_KEY)
             if given and LEARNING_RATE_KEY in self._set and all(point[LEARNING_RATE_KEY] != given for point in points):
                 remedy = "Remove it, or give each its own in the space, with `when` (docs/sweeps.md)."
                 raise ConfigError(LEARNING_RATE_KEY, "could be meant for any of the optimizers.", remedy)
         return points
 
-    def _find_start_rate(self, settings: Settings) -> float:
+    def find_start_rate(self, settings: Settings) -> float:
         """Returns the learning rate that a trial would have if the sweep didn't search it.
 
         A rate suits only one optimizer. So if several are compared, the base's rate is for the user's own optimizers,

@@ -9,7 +9,7 @@ import json
 import math
 import statistics
 from collections import Counter
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Literal
@@ -43,6 +43,7 @@ class TrialReport:
         time_this_iter_s: Seconds since the previous report. Tune adds them up to `time_total_s`.
         step_s: Median seconds per training step so far.
         optimizer_bytes: See `ScoreReport`.
+        tie_break: See `CheckpointMeta`.
     """
 
     step: int
@@ -53,6 +54,7 @@ class TrialReport:
     metrics: dict[str, float] = field(default_factory=dict)
     step_s: float | None = None
     optimizer_bytes: int | None = None
+    tie_break: float = 0.0
 
     def to_result(self, metric: str) -> TuneResult:
         """Returns the report as Tune's searchers, schedulers and tables see it."""
@@ -69,6 +71,8 @@ class Trial:
         reason: Why it failed or ended early.
         has_diverged: Whether it failed with a NaN or infinite loss.
         stop_step: The step at which the scheduler has told it to stop.
+        start_rate: The learning rate that it would have without a search.
+        has_comparable_loss: Whether its validation loss measures the same as the other trials'.
         fingerprint: Digests of the sweep's inputs, such as its training and validation rows.
         working_dir: Where the sweep was started, for relative paths.
         sweep_s: The sweep's total running time when the file was written.
@@ -81,6 +85,8 @@ class Trial:
     reports: list[TrialReport] = field(default_factory=list)
     has_diverged: bool = False
     stop_step: int | None = None
+    start_rate: float | None = None
+    has_comparable_loss: bool = False
     fingerprint: dict[str, str] = field(default_factory=dict)
     working_dir: str = "."
     sweep_s: float = 0.0
@@ -98,6 +104,11 @@ class Trial:
         return self.state in ("finished", "stopped")
 
     @property
+    def has_failed_otherwise(self) -> bool:
+        """Whether it failed without diverging, which leaves open how good its settings are."""
+        return self.state == "failed" and not self.has_diverged
+
+    @property
     def last(self) -> TrialReport:
         """The newest report, or a placeholder for step 0."""
         return self.reports[-1] if self.reports else TrialReport(0, math.nan)
@@ -109,7 +120,7 @@ class Trial:
             return None
         if is_batch_metric(metric):
             return self.last
-        return min(self.reports, key=lambda report: _SIGNS[mode] * report.value)
+        return min(self.reports, key=lambda report: (_SIGNS[mode] * report.value, report.tie_break))
 
     def drop_reports_after(self, step: int) -> None:
         """Forgets the reports for steps that have to be trained again."""
@@ -160,14 +171,8 @@ def read_trials(sweep_dir: Path) -> dict[int, Trial]:
 
 
 def rank_trials(trials: Iterable[Trial], metric: str, mode: str) -> list[Trial]:
-    """Returns the trials, best first. Failed trials and trials without a report come last, and a tie goes to the lower
-    learning rate."""
-
-    def sort_key(trial: Trial) -> tuple[tuple[bool, float], float, int]:
-        rate = read_positive_number(trial.settings, LEARNING_RATE_KEY) or math.inf
-        return compute_cost([trial], metric, mode), rate, trial.number
-
-    return sorted(trials, key=sort_key)
+    """Returns the trials, best first. Failed trials and trials without a report come last."""
+    return sorted(trials, key=lambda trial: (compute_cost([trial], metric, mode), trial.number))
 
 
 def find_best(trials: Iterable[Trial], metric: str, mode: str) -> tuple[Trial, TrialReport] | None:
@@ -183,11 +188,20 @@ def describe_states(states: Collection[str]) -> str:
     return ", ".join(f"{count} {state}" for state, count in Counter(states).items())
 
 
-def compute_cost(trials: Collection[Trial], metric: str, mode: str) -> tuple[bool, float]:
-    """Returns a sort key for the mean result of some trials. With a `train/` metric, trials that were cut short come
-    after the finished ones, because they may just have ended on an easy batch."""
-    values = [report.value for trial in trials if (report := trial.find_best_report(metric, mode))]
-    if not values:
-        return True, math.inf
-    is_cut_short = is_batch_metric(metric) and any(trial.state != "finished" for trial in trials)
-    return is_cut_short, _SIGNS[mode] * statistics.fmean(values)
+def compute_cost(seeds: Sequence[Trial], metric: str, mode: str) -> tuple[float, ...]:
+    """Returns the sort key for trials that differ only by seed: their mean score, then their validation loss, then
+    their distance from the starting rate. It depends on no other trial, so one that has lost can never win again.
+
+    Without a score, the lower rate comes first. With a `train/` metric, trials that were cut short come after the
+    finished ones, because they may just have ended on an easy batch.
+    """
+    first = seeds[0]
+    rate = read_positive_number(first.settings, LEARNING_RATE_KEY)
+    reports = [report for trial in seeds if (report := trial.find_best_report(metric, mode))]
+    if not reports or any(trial.has_diverged for trial in seeds):
+        return math.inf, rate or math.inf
+    is_cut_short = is_batch_metric(metric) and any(trial.state != "finished" for trial in seeds)
+    score = _SIGNS[mode] * statistics.fmean(report.value for report in reports)
+    loss = statistics.fmean(report.tie_break for report in reports) if first.has_comparable_loss else 0.0
+    distance = abs(math.log(rate / first.start_rate)) if rate and first.start_rate else 0.0
+    return is_cut_short, score, loss, distance, rate or math.inf

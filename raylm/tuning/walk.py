@@ -5,7 +5,6 @@ curves over the learning rate are close to U-shaped, so that takes three or four
 get as close, and can end up worse than the default.
 """
 
-import math
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
@@ -52,7 +51,7 @@ class RateWalk(Searcher):
         combinations: dict[str, list[Settings]] = {}
         for point in configs.build_grid():
             start = read_suggestion(point, configs.config.searched_keys)  # as it will come back from trial.json
-            start[LEARNING_RATE_KEY] = _find_first_rate(start, trials)
+            start[LEARNING_RATE_KEY] = find_first_rate(start, trials)  # the default may have changed
             combinations.setdefault(_identify(remove_seed(start)), []).append(start)
         self._combinations = list(combinations.values())
 
@@ -98,24 +97,18 @@ class RateWalk(Searcher):
             if any(_identify(settings) not in results for seeds in rates.values() for settings in seeds):
                 return _Progress(list(rates.values()), is_waiting=True)
             trials = {power: [results[_identify(settings)] for settings in seeds] for power, seeds in rates.items()}
-            if any(trial.state == "failed" and not trial.has_diverged for seeds in trials.values() for trial in seeds):
+            if any(trial.has_failed_otherwise for seeds in trials.values() for trial in seeds):
                 break
-            _, best = min((self._compute_cost(seeds), power) for power, seeds in trials.items())
+            _, best = min((compute_cost(seeds, self.metric, self.mode), power) for power, seeds in trials.items())
             if min(rates) < best < max(rates):
                 break
             power = best + 1 if best == max(rates) else best - 1
             rates[power] = _scale(starts, power)
         return _Progress(list(rates.values()), is_waiting=False)
 
-    def _compute_cost(self, seeds: Sequence[Trial]) -> float:
-        if any(trial.has_diverged for trial in seeds):
-            return math.inf
-        _, cost = compute_cost(seeds, self.metric, self.mode)
-        return cost
 
-
-def _find_first_rate(start: Settings, trials: Mapping[int, Trial]) -> float:
-    """Returns the rate that a combination's walk began with, since the default may have changed."""
+def find_first_rate(start: Settings, trials: Mapping[int, Trial]) -> float:
+    """Returns the rate that a combination's walk began with, or `start`'s own if it has no trial yet."""
     for _, trial in sorted(trials.items()):
         if remove_seed(trial.settings) | {LEARNING_RATE_KEY: start[LEARNING_RATE_KEY]} == remove_seed(start):
             return trial.settings[LEARNING_RATE_KEY]

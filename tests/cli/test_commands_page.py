@@ -47,7 +47,7 @@ If the command fails, the object's `error` has `kind`, `where`, `problem` and `r
 | 1 | a bug, with a traceback |
 | 2 | an error that you can fix |
 | 3 | finished, but some rows have no completion or score, a planned run won't fit in memory, \
-a sweep's export failed, or the `--fail-if` condition is met |
+a failed trial cut a sweep's walk short, a sweep's export failed, or the `--fail-if` condition is met |
 | 4 | `--fail-if` was inconclusive |
 | 130, 143 | Ctrl-C or SIGTERM. The command cleans up and then dies of that signal, so Ctrl-C stops a shell loop too |
 """

@@ -151,6 +151,7 @@ def test_a_sweep_without_a_result_is_no_success(run_here: Run, monkeypatch: pyte
         ({"signal": 2}, 130),
         ({"signal": 15, "states": {"failed": 1, "unfinished": 1}}, 143),
         ({"export_failed": True}, 3),
+        ({"is_cut_short": True}, 3),
         ({}, 0),
     ],
 )

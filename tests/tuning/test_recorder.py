@@ -1,5 +1,6 @@
 """What a sweep stores when Ray Tune calls it, and how it keeps to its budget."""
 
+import errno
 import json
 import logging
 from pathlib import Path
@@ -12,7 +13,7 @@ from ray.exceptions import ActorDiedError
 from ray.tune import PlacementGroupFactory
 from ray.tune.experiment import Trial as TuneTrial
 
-from raylm.errors import ClusterError, DataError, TrainingError
+from raylm.errors import CheckpointWriteError, ClusterError, DataError, StorageError, TrainingError
 from raylm.runs.attempts import append_attempt
 from raylm.runs.control import STOP_FILE
 from raylm.runs.events import (
@@ -267,6 +268,26 @@ def test_only_a_lost_trial_is_restarted_and_a_failed_one_cannot_win(
     assert read_trials(tmp_path)[0].state == "failed"
     assert read_trials(tmp_path)[0].has_diverged == isinstance(error, TrialDivergedError)
     assert not trial.metric_analysis
+
+
+@pytest.mark.parametrize(
+    "error",
+    [
+        StorageError("s3://runs/sweep", "has expired credentials."),
+        CheckpointWriteError("step-00000002", "cannot be written."),
+        OSError(errno.ENOSPC, "No space left on device"),
+    ],
+)
+def test_a_storage_fault_stops_the_sweep_and_leaves_its_trial_unfinished(error: Exception, tmp_path: Path) -> None:
+    recorder = make_recorder(make_trial_configs(tmp_path))
+    recorder.add_trial(0, {})
+    trial = start(recorder, 0)
+    trial.max_failures = 3
+    recorder.note_error(trial, error)
+    recorder.on_trial_error(0, [trial], trial)
+    assert (trial.max_failures, read_trials(tmp_path)[0].state) == (0, "unfinished")
+    assert not recorder.may_add(1)
+    assert str(error) in str(recorder.storage_fault)
 
 
 def test_a_trials_failures_count_since_its_last_checkpoint(tmp_path: Path) -> None:

@@ -34,7 +34,7 @@ from raylm.tuning.results import SweepResult, finish_sweep
 from raylm.tuning.sweep_dir import SweepDir
 from raylm.tuning.trainable import RunningTrial
 from raylm.tuning.trial_configs import TrialConfigs
-from raylm.tuning.trials import Trial, TrialReport, write_trial
+from raylm.tuning.trials import Trial, TrialReport, read_trials, write_trial
 from raylm.utils.formatting import align_columns, unwrap_labeled
 from tests.reports.pages.parsing import NASTY, Page
 from tests.support.conversations import WriteDataset
@@ -202,6 +202,21 @@ def test_a_winner_above_the_default_rate_comes_with_a_check_for_forgetting(
     for command in commands:
         options = parse(command.split())
         assert set(load_config(EvaluateConfig, options.config, options.overrides).tasks) == {"arc_easy", "piqa"}
+
+
+def test_a_tied_sweep_of_an_earlier_release_keeps_the_winner_that_has_weights(tmp_path: Path) -> None:
+    """Those gave ties to the lower rate and the earlier step, and deleted the other checkpoints."""
+    configs = make_trial_configs(tmp_path, export_best=False, metric="eval/perplexity")
+    for number, (rate, loss) in enumerate([(1e-5, 0.4), (1e-6, 0.6)]):
+        reports = [{"step": step, "value": 1.0, "metrics": {"eval/loss": loss / step}} for step in (1, 2)]
+        stored = {"number": number, "settings": {RATE: rate}, "state": "finished", "reports": reports, "format": 15}
+        configs.trial_dir(number).mkdir(parents=True)
+        (configs.trial_dir(number) / "trial.json").write_text(json.dumps(stored))
+    write_checkpoints(configs, Trial(1, {}, reports=make_reports([1])))
+    added = Trial(2, {RATE: 1e-4}, "finished", reports=[TrialReport(1, 1.0, tie_break=0.5)], has_comparable_loss=True)
+    result = finish_sweep(configs, [*read_trials(tmp_path).values(), added], interrupted=False)
+    assert (result.best, result.step) == (1, 1)
+    assert Path(result.checkpoint or "").is_dir()
 
 
 def test_the_runner_up_keeps_its_checkpoints_while_the_leader_may_still_fail(tmp_path: Path) -> None:

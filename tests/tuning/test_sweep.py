@@ -1,5 +1,6 @@
 """`raylm.sweep` on Ray Tune, with real trials."""
 
+import errno
 import json
 import logging
 import math
@@ -119,6 +120,31 @@ def test_a_sweep_without_a_space_finds_the_learning_rate(
     assert Path(result.export_dir, "model.safetensors").is_file()
     assert RunDir(locate_trial(Path(result), 3)).read_saved_step() is None
     assert [record.levelname for record in caplog.records if record.name == "raylm.tuning.datasets"] == ["WARNING"]
+
+
+def test_a_full_disk_stops_a_sweep_and_the_same_call_finds_the_winner(sweep: dict[str, Any], tmp_path: Path) -> None:
+    full = tmp_path / "full"
+
+    class FillDisk(raylm.Callback):
+        def start(self, run: raylm.Run) -> None:
+            from raylm.runs.checkpoints.writer import CheckpointWriter
+
+            def fail(*arguments: object) -> None:
+                raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+
+            if full.exists() and run.config.optimizer.learning_rate == 3e-2:
+                CheckpointWriter._write_shard = fail  # Tune doesn't reuse the process of a trial that has raised
+
+    sweep["space"] = {RATE: {"choice": [1e-5, 3e-2]}}
+    settings = {"training.callbacks": [FillDisk()], "export_best": False}
+    full.touch()
+    with pytest.raises(RunDirError, match=r"trial 1 is unfinished: .*No space left"):
+        raylm.sweep(sweep, settings, resume="auto")
+    assert [trial.state for trial in read_trials(tmp_path / "sweep").values()] == ["finished", "unfinished"]
+    full.unlink()
+    result = raylm.sweep(sweep, settings, resume="auto")
+    assert (result.states, result.best) == ({"finished": 2}, 1)
+    assert read_meta(Path(result.checkpoint or "")).eval_loss == result.value
 
 
 def test_twenty_trials_share_one_process_and_equal_separate_runs(

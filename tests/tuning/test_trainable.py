@@ -11,7 +11,7 @@ from unittest import mock
 
 import pytest
 
-from raylm.errors import CheckpointError, DivergenceError, HostMemoryError, RunDirError, TrainingError
+from raylm.errors import CheckpointWriteError, DivergenceError, HostMemoryError, RunDirError, TrainingError
 from raylm.runs.attempts import read_attempts
 from raylm.runs.checkpoints.writer import CheckpointWriter
 from raylm.runs.control import NO_IMPROVEMENT, STOP_FILE, TIME_LIMIT
@@ -133,6 +133,12 @@ class Scripted(Callback):
         run.log({"my/saved": 1})
 
 
+class Tied(Scripted):
+    def after_step(self, run: Run, result: StepResult) -> None:
+        super().after_step(run, result)
+        run.log({"eval/perplexity": 1.0})
+
+
 SCRIPTED = {"training.callbacks": [f"{__name__}:Scripted"], "training.eval_interval_steps": 1}
 
 
@@ -176,6 +182,16 @@ def test_only_a_score_that_could_win_is_saved(
     assert set(written[-1:]) <= set(list_saved_steps(tmp_path / "sweep/trials/0000"))
 
 
+def test_among_tied_steps_the_lowest_validation_loss_keeps_its_checkpoint(start: Start, tmp_path: Path) -> None:
+    trial = Trial(0, {})
+    overrides = {"training.callbacks": [f"{__name__}:Tied"], "metric": "eval/perplexity", "keep": "all"}
+    running = start(trial, SCRIPTED | overrides)
+    while not trial.has_ended:
+        running.advance()
+    assert trial.find_best_report("eval/perplexity", "min").step == 2
+    assert list_saved_steps(tmp_path / "sweep/trials/0000") == [2, 4]
+
+
 @pytest.mark.integration
 @pytest.mark.parametrize("fails", [False, True])
 def test_a_trial_trains_on_while_it_saves_but_does_not_end(
@@ -199,7 +215,7 @@ def test_a_trial_trains_on_while_it_saves_but_does_not_end(
     for _ in range(3):
         running.advance()
     assert not list_saved_steps(run_dir)
-    with pytest.raises(CheckpointError) if fails else nullcontext():
+    with pytest.raises(CheckpointWriteError) if fails else nullcontext():
         running.advance()
     assert (trial.has_ended, list_saved_steps(run_dir)) == ((False, []) if fails else (True, [2]))
 

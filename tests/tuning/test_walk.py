@@ -4,6 +4,7 @@ import math
 import random
 import shutil
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -15,6 +16,7 @@ from raylm.errors import ConfigError
 from raylm.training.resolve import resolve
 from raylm.tuning.ranking import build_ranking
 from raylm.tuning.ray_tune import ResumingSearcher
+from raylm.tuning.results import finish_sweep
 from raylm.tuning.space import Settings
 from raylm.tuning.sweep_dir import SweepDir
 from raylm.tuning.trial_configs import TrialConfigs
@@ -48,6 +50,7 @@ def walk(
     order: int = 0,
     kill_after: float = math.inf,
     retry_failed: bool = False,
+    has_losses: bool = False,
     **overrides: object,
 ) -> list[Trial]:
     """Runs or resumes a sweep with up to `slots` trials at a time, which end in a random order."""
@@ -66,19 +69,20 @@ def walk(
         if running:
             trial = recorder.trials[int(running.pop(rng.randrange(len(running))))]
             if not trial.has_ended or retry_failed:
-                end_trial(trial, objective(trial.settings), recorder.configs.config.mode)
+                end_trial(trial, objective(trial.settings), recorder.configs.config.mode, has_losses=has_losses)
                 write_trial(folder, trial)
             searcher.on_trial_complete(str(trial.number), error=trial.state == "failed")
             kill_after -= 1
     return list(read_trials(folder).values())
 
 
-def end_trial(trial: Trial, loss: float | None, mode: str) -> None:
-    """A trial that fails has reported the best loss of all before."""
+def end_trial(trial: Trial, loss: float | None, mode: str, *, has_losses: bool = False) -> None:
+    """A trial that fails has reported the best score of all before. Any validation loss is lowest at 1e-2."""
     trial.has_diverged = loss is not None and math.isnan(loss)
     has_failed = loss is None or trial.has_diverged
     trial.state = "failed" if has_failed else "finished"
-    trial.reports = make_reports([-1.0 if has_failed else loss], mode)
+    (report,) = make_reports([-1.0 if has_failed else loss], mode)
+    trial.reports = [replace(report, tie_break=distance(trial.settings, 1e-2) if has_losses else 0.0)]
 
 
 def list_points(trials: list[Trial]) -> list[str]:
@@ -92,7 +96,9 @@ def list_points(trials: list[Trial]) -> list[str]:
         pytest.param(lambda one: distance(one, 1e-2), [9e-3, 0.027], 9e-3, id="up"),
         pytest.param(lambda one: distance(one, 3e-4), [1.1e-4], 3.3e-4, id="down"),
         pytest.param(lambda one: -one[RATE], [9e-3, 0.027, 0.081], 0.081, id="at most six"),
-        pytest.param(lambda one: 1.0, [1.1e-4, 3.7e-5, 1.2e-5], 1.2e-5, id="all tied"),
+        pytest.param(lambda one: 1.0, [], 1e-3, id="all tied"),
+        pytest.param(lambda one: -min(1 / one[RATE], 2e3), [1.1e-4], 3.3e-4, id="a tie below"),
+        pytest.param(lambda one: math.nan if one[RATE] > 2e-5 else 1, [1.1e-4, 3.7e-5, 1.2e-5], 1.2e-5, id="five NaN"),
         pytest.param(lambda one: -min(one[RATE], 3e-3), [9e-3], 3e-3, id="a tie above"),
         pytest.param(lambda one: math.nan if one[RATE] > 5e-3 else -one[RATE], [9e-3], 3e-3, id="one diverges"),
         pytest.param(lambda one: math.nan if one[RATE] > 2e-4 else -one[RATE], [1.1e-4, 3.7e-5], 1.1e-4, id="all do"),
@@ -106,6 +112,32 @@ def test_it_steps_until_the_best_rate_lies_between_two_others(
     assert [trial.settings for trial in trials] == [{RATE: rate} for rate in [1e-3, 3e-3, 3.3e-4, *rates]]
     winner, _ = find_best(trials, "eval/loss", mode)
     assert winner.settings[RATE] == best
+
+
+@pytest.mark.parametrize(
+    ("space", "best"), [({}, 9e-3), ({"weight_decay": [0, 0.1]}, 9e-3), ({"data.max_seq_len": [64, 128]}, 1e-3)]
+)
+def test_tied_scores_follow_the_validation_loss_if_it_is_comparable(
+    space: dict[str, object], best: float, mode: str, tmp_path: Path
+) -> None:
+    trials = walk(tmp_path, lambda one: 1.0, has_losses=True, learning_rate=1e-3, mode=mode, space=space)
+    winner, _ = find_best(trials, "eval/loss", mode)
+    assert winner.settings[RATE] == best
+    assert build_ranking(trials, "eval/loss", mode, {}).rows[0].trials == [winner.number]
+
+
+def test_a_tie_in_a_grid_goes_to_the_rate_nearest_the_default(tmp_path: Path) -> None:
+    trials = walk(tmp_path, lambda one: 1.0, learning_rate=[1e-7, 1e-3, 2e-5])
+    assert find_best(trials, "eval/loss", "min")[0].settings == {RATE: 2e-5}
+
+
+@pytest.mark.parametrize(("outcome", "is_cut_short"), [(None, True), (math.nan, False)])
+def test_the_summary_says_if_a_failure_cut_the_walk_short(
+    outcome: float | None, is_cut_short: bool, tmp_path: Path
+) -> None:
+    trials = walk(tmp_path, lambda one: outcome if one[RATE] > 5e-5 else -one[RATE])
+    result = finish_sweep(make_configs(tmp_path, export_best=False), trials, interrupted=False)
+    assert result.is_cut_short == ("--retry-failed" in str(result)) == is_cut_short
 
 
 @pytest.mark.parametrize("limit", [{}, {"trials": 13}, {"max_rates": 2}])

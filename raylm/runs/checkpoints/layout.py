@@ -10,7 +10,7 @@ import contextlib
 import json
 import math
 import shutil
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, cast
 
@@ -52,6 +52,7 @@ class CheckpointMeta:
         files: Name -> `bytes`, `header_bytes` and `header_sha256`, in rank order. A header has its tensors' checksums.
         shapes: Name of a tensor -> its full shape.
         score: The best checkpoint has the lowest one.
+        tie_break: Decides between equal scores, also lowest first. Only a sweep's trials have one.
         metric: The score's name, see `Attempt.score_name`.
         version: Version of raylm.
         attempts: The attempts that produced it, in order, including any from the run this one started from.
@@ -76,6 +77,7 @@ class CheckpointMeta:
     new_names: dict[str, str] = field(default_factory=dict)
     auto_precision: str | None = None
     unfit_precisions: tuple[str, ...] | None = None
+    tie_break: float = 0.0
 
 
 _META = Stored("checkpoint", CheckpointMeta)
@@ -110,7 +112,13 @@ def select_best_checkpoint(checkpoints: Iterable[CheckpointMeta]) -> CheckpointM
     scored = [meta for meta in checkpoints if meta.score is not None and math.isfinite(meta.score)]
     metric = max(scored, key=lambda meta: meta.step).metric if scored else None
     scored = [meta for meta in scored if meta.metric == metric]
-    return min(scored, key=lambda meta: (meta.score, meta.step), default=None)
+    return min(scored, key=lambda meta: (meta.score, meta.tie_break, meta.step), default=None)
+
+
+def compute_tie_break(metrics: Mapping[str, float]) -> float:
+    """Returns a trial's `CheckpointMeta.tie_break`: its validation loss, as a number that JSON can hold."""
+    loss = metrics.get("eval/loss", 0.0)
+    return loss if math.isfinite(loss) else 1e30
 
 
 def find_checkpoint(root: PathT, step: int | str) -> PathT:

@@ -22,7 +22,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from raylm.errors import CheckpointError, RaylmError
+from raylm.errors import CheckpointWriteError, RaylmError
 from raylm.runs.checkpoints.layout import (
     META_FILE,
     CheckpointMeta,
@@ -101,7 +101,7 @@ class CheckpointWriter:
         self._keep_last = keep_last
         self._keep_best = keep_best
         self._thread: threading.Thread | None = None
-        self._error: CheckpointError | None = None
+        self._error: CheckpointWriteError | None = None
         self.written_bytes = 0
         """Grows as long as a write makes progress."""
         if rank == 0:
@@ -162,7 +162,7 @@ class CheckpointWriter:
             if self._rank == 0 and isinstance(folder, Path):
                 shutil.rmtree(folder, ignore_errors=True)
             remedy = "Free disk space" if isinstance(folder, Path) else "Fix this"
-            self._error = CheckpointError(
+            self._error = CheckpointWriteError(
                 str(target),
                 f"cannot be written: {str(error).rstrip('.')}.",
                 f"Earlier checkpoints are kept. {remedy} and continue with resume=auto.",

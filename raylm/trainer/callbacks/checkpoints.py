@@ -11,7 +11,7 @@ from typing import Protocol
 import torch
 
 from raylm.errors import CheckpointError
-from raylm.runs.checkpoints.layout import CheckpointMeta, read_meta
+from raylm.runs.checkpoints.layout import CheckpointMeta, compute_tie_break, read_meta
 from raylm.runs.checkpoints.reader import SavedState
 from raylm.runs.checkpoints.state import TensorRange
 from raylm.runs.checkpoints.writer import CheckpointWriter
@@ -128,6 +128,7 @@ class Checkpoints(Callback):
             run.step,
             loss,
             score=self._score(run) if _can_be_best(run) else None,
+            tie_break=compute_tie_break(run.metrics) if run.job.is_trial else 0.0,
             metric=metric,
             attempts=run.job.attempts,
             window_start=self._data.find_window_start(run),

@@ -84,6 +84,11 @@ def explain_in_phase(error: Exception, *, phase: Phase, where: str) -> Exception
     return error
 
 
+def is_storage_fault(error: Exception) -> bool:
+    """Returns whether a disk or bucket is at fault, so that the error says nothing about the run's settings."""
+    return isinstance(error, RunDirError) or any(sign in str(error) for sign in _FULL_DISK)
+
+
 def is_crash(error: Exception) -> bool:
     """Returns whether a kernel, device or link may be at fault, and not the user's input, storage or a lost node."""
     if isinstance(error, RaylmError):
