@@ -297,10 +297,11 @@ def start_or_resume_sweep(
 
         return resume_sweep(resume, overrides, keywords, retry_failed=retry_failed)
     loaded = load_with_objects(SweepConfig, read_if_stored(config), overrides, keywords)
-    from raylm.tuning.run import choose_output, has_started, resume_same_sweep, run_sweep, snapshot_into_sweep
+    from raylm.tuning.run import choose_output, resume_same_sweep, run_sweep, snapshot_into_sweep
+    from raylm.tuning.sweep_dir import SweepDir
 
     loaded = replace(loaded, config=choose_output(loaded.config, resumes=bool(resume)))
-    if resume and has_started(loaded.config):
+    if resume and SweepDir.locate(loaded.config.output).has_trials():
         return resume_same_sweep(loaded.config, retry_failed=retry_failed)
     source = os.fspath(config) if is_yaml_file(config) else ""
     with snapshot_into_sweep(loaded, source) as saved:

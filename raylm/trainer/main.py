@@ -42,7 +42,7 @@ from raylm.trainer.callbacks.prefix_sharing import PrefixSharingLog
 from raylm.trainer.callbacks.profiler import Profiler
 from raylm.trainer.callbacks.reports import Reports
 from raylm.trainer.callbacks.stopping import EarlyStopping, StopRequests
-from raylm.trainer.callbacks.trial import TrialReports, TrialStops, compute_trial_score
+from raylm.trainer.callbacks.trial import TrialReports, compute_trial_score
 from raylm.trainer.channel import Channel
 from raylm.trainer.data import WorkerData, receive_steps
 from raylm.trainer.host_memory import choose_experts_folder
@@ -201,8 +201,6 @@ def build_callbacks(
     yield Heartbeat(channel)  # before anything waits for the supervisor
     yield History(channel)
     yield StopRequests(channel, is_node_preempted)
-    if trial:
-        yield TrialStops()
     if get_optimizer_spec(config.optimizer.name).estimates_curvature:
         from raylm.trainer.callbacks.hessian import HessianEstimate
 

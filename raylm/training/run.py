@@ -21,7 +21,7 @@ from raylm.runs.trackers.uploader import send_metrics
 from raylm.storage.urls import hide_secrets
 from raylm.trainer.channel import Channel, open_channel
 from raylm.trainer.data import WorkerData
-from raylm.trainer.job import Resources, WorkerJob, WorkerResult
+from raylm.trainer.job import Layout, Resources, WorkerJob, WorkerResult
 from raylm.trainer.supervisor import Supervisor
 from raylm.training.attempt import OpenRun, begin_attempt, is_finished, link_parents, open_run
 from raylm.training.checks.cluster import check_cluster
@@ -64,8 +64,6 @@ def run_training(loaded: LoadedConfig[TrainConfig], *, owns_process: bool = Fals
             open_run(resolve_with_tokenizer(resolved), start_time=start_time) as run,
             watch_run(run.dir.path),
         ):
-            from raylm.training.planning.layout import keep_precision, plan_layout  # imports PyTorch
-
             resources = find_resources(run.config)
             check_cluster(run.config, run.dir, resources)
             data = prepare_data(  # Ray Data; chooses the steps
@@ -77,8 +75,7 @@ def run_training(loaded: LoadedConfig[TrainConfig], *, owns_process: bool = Fals
 
             with _hold_checked_node(run, resources) as resources:
                 machines = find_machines(run.config, resources)
-                planned = keep_precision(run.config, machines, run.resume_point.checkpoint)
-                layout = plan_layout(planned, data, machines, run.dir, resumes=bool(run.resume_point.step))
+                layout = plan_run(run, data, machines)
             job = begin_attempt(run, data, layout, resources)  # the first change to an earlier run
             job = link_parents(run.resolved, job)
             if not job.start_from:
@@ -96,6 +93,14 @@ def run_training(loaded: LoadedConfig[TrainConfig], *, owns_process: bool = Fals
                     exported = export_trained_model(job, result)
                     append_event(run.dir.path, PhaseStart(Phase.SENDING_METRICS))
                 return replace(report_run(run.dir, result, exported), signal=interruption.signal)
+
+
+def plan_run(run: OpenRun, data: PreparedData, machines: Machines) -> Layout:
+    """Chooses the layout of a run or trial. One that resumes keeps its precision."""
+    from raylm.training.planning.layout import keep_precision, plan_layout  # imports PyTorch
+
+    planned = keep_precision(run.config, machines, run.resume_point.checkpoint)
+    return plan_layout(planned, data, machines, run.dir, resumes=bool(run.resume_point.step))
 
 
 def has_other_processes(job: WorkerJob, data: PreparedData, *, in_process: bool) -> bool:

@@ -17,7 +17,7 @@ from raylm.cluster.waiting import ResourceWait, describe_wait
 from raylm.config.shared import ClusterConfig
 from raylm.config.sweep import LEARNING_RATE_KEY
 from raylm.console.progress import ProgressLines, RunProgress
-from raylm.errors import ConfigError, DataError, RunDirError, last_line
+from raylm.errors import ConfigError, DataError, DivergenceError, RaylmError, RunDirError, last_line
 from raylm.runs.attempts import read_attempts
 from raylm.runs.checkpoints.layout import find_newest_step
 from raylm.runs.control import STOP_FILE
@@ -26,17 +26,11 @@ from raylm.runs.run_dir import RunDir
 from raylm.runs.storage import upload_history
 from raylm.runs.trackers.uploader import Uploader, join_uploaders, start_uploaders
 from raylm.storage.remote_path import retry
-from raylm.training.launch.failures import (
-    describe_failure,
-    describe_lost_workers,
-    find_first_step_crash,
-    is_storage_fault,
-)
+from raylm.training.launch.failures import describe_lost_workers, find_first_step_crash, is_storage_fault
 from raylm.training.launch.ray_train import free_placement_group
 from raylm.tuning.results import prune_trials
 from raylm.tuning.search import count_trials
 from raylm.tuning.space import Settings, format_settings
-from raylm.tuning.trainable import TrialDivergedError, TrialFailedError
 from raylm.tuning.trial_configs import TrialConfigs
 from raylm.tuning.trials import TRIAL_FILE, Trial, TuneResult, find_best, read_trials, write_trial
 from raylm.tuning.walk import find_first_rate
@@ -46,6 +40,7 @@ from raylm.version import __version__
 
 logger = logging.getLogger(__name__)
 
+_INSTEAD_OF_RESUME = " In a sweep, use --resume --retry-failed instead, or start a new one to change a setting."
 _ACTOR_START_S = 60
 """Seconds to wait, once the budget is spent, for an actor to start and replay its trial's stored reports."""
 _MAX_FAILURES = 8
@@ -74,7 +69,6 @@ class TrialRecorder(JsonLoggerCallback):
         self.trials = read_trials(configs.dir.path)
         self.is_interrupted = False
         self.storage_fault: RunDirError | None = None
-        """What has interrupted the sweep, unless that was a signal."""
         self.stopper = _Switch()
         self.cluster = cluster
         self._fingerprint = fingerprint
@@ -88,8 +82,7 @@ class TrialRecorder(JsonLoggerCallback):
         self._uploaders: dict[int, list[Uploader]] = {}
         self._pruned: set[int] = set()
         self._precision: str | None = None
-        self._reasons: dict[TuneTrial, str | None] = {}
-        """Why each trial has failed. None after a storage fault, which leaves it unfinished."""
+        self._reasons: dict[TuneTrial, str] = {}
         self._saved_steps: dict[TuneTrial, int] = {}
         for name, digest in fingerprint.items():
             if any(trial.reports and trial.fingerprint.get(name) != digest for trial in self.trials.values()):
@@ -196,41 +189,39 @@ class TrialRecorder(JsonLoggerCallback):
             trial.max_failures = trial.num_failures + self.cluster.max_failures
         attempts = read_attempts(run.path)
         starts_from_zero = bool(attempts) and attempts[-1].first_step == 0  # each restart is an attempt
-        cause = getattr(error, "cause", error)
-        if is_storage_fault(cause) and not isinstance(cause, TrialFailedError):
-            trial.max_failures = 0
-            self._reasons[trial] = None
+        if is_storage_fault(cause := getattr(error, "cause", error)):
             remedy = f"To continue the sweep: raylm sweep --resume {quote_argument(self.configs.dir)}"
-            self.storage_fault = RunDirError(f"trial {int(str(trial))} is unfinished", describe_failure(cause), remedy)
+            self.storage_fault = RunDirError(f"trial {int(str(trial))} is unfinished", str(cause), remedy)
             self.interrupt()
-        elif isinstance(cause, TrialFailedError):
-            trial.max_failures = 0
-            self._reasons[trial] = str(cause)
-            if isinstance(cause, TrialDivergedError):
-                self.trials[int(str(trial))].has_diverged = True
+        elif isinstance(cause, DivergenceError):  # in a search for the learning rate, that's expected
+            self._reasons[trial] = f"it diverged at {cause.where}: {cause.problem}"
+            self.trials[int(str(trial))].has_diverged = True
+        elif isinstance(cause, RaylmError):
+            self._reasons[trial] = str(cause) + (_INSTEAD_OF_RESUME if "resume=" in cause.remedy else "")
         elif starts_from_zero and (crash := find_first_step_crash({0: cause}, run)):
-            trial.max_failures = 0
             self._reasons[trial] = f"{crash} For settings that may help, try this trial with `raylm train`."
         else:
             self._reasons[trial] = describe_lost_workers([cause], run)
+            return
+        trial.max_failures = 0
 
     def on_trial_recover(self, iteration: int, trials: list[TuneTrial], trial: TuneTrial, **info: object) -> None:
         """Logs that Tune is restarting a trial."""
         logger.warning("trial %d was lost and is restarting: %s", int(str(trial)), self._explain(trial))
 
     def on_trial_error(self, iteration: int, trials: list[TuneTrial], trial: TuneTrial, **info: object) -> None:
-        """Marks a trial as failed, and clears its metrics so that Tune's `get_best_result` can't pick it."""
+        """Marks a trial as failed, unless storage is at fault. Clears its metrics so that Tune can't pick it."""
         stored = self.trials[int(str(trial))]
-        if not stored.has_ended and (reason := self._explain(trial)) is not None:
+        if not stored.has_ended and not self.storage_fault:
             stored.state = "failed"
-            stored.reason = reason
+            stored.reason = self._explain(trial)
             self._save(stored)
         trial.metric_analysis.clear()
         self._end(trial, stored)
 
-    def _explain(self, trial: TuneTrial) -> str | None:
+    def _explain(self, trial: TuneTrial) -> str:
         # If the trial's actor never started, the reason is only in Tune's error file.
-        return self._reasons.pop(trial) if trial in self._reasons else last_line(Path(trial.error_file).read_text())
+        return self._reasons.pop(trial, "") or last_line(Path(trial.error_file).read_text())
 
     def describe_progress(self) -> ProgressLines:
         """Returns the sweep's progress, and a line for each running trial."""

@@ -189,8 +189,8 @@ def finish_sweep(configs: TrialConfigs, trials: Collection[Trial], *, interrupte
             if link.is_symlink() or link.is_file():
                 delete_path(link)
     report = sweep_dir.upload(write_sweep_report(sweep_dir.path, trials, ranking, mode))
-    is_cut_short = configs.config.search_name == "walk" and any(trial.has_failed_otherwise for trial in trials)
-    return replace(result, ranking=ranking, report=report, is_cut_short=is_cut_short)
+    failed = any(trial.state == "failed" and not trial.has_diverged for trial in trials)
+    return replace(result, ranking=ranking, report=report, is_cut_short=failed and configs.config.search_name == "walk")
 
 
 def prune_trials(configs: TrialConfigs, trials: Collection[Trial]) -> set[int]:

@@ -194,11 +194,6 @@ def _is_free(output: str) -> bool:
     return not is_locked(sweep_dir.path / MARKER)
 
 
-def has_started(config: SweepConfig) -> bool:
-    """Returns whether a sweep's `output` has trials to continue."""
-    return SweepDir.locate(config.output).has_trials()
-
-
 def resume_same_sweep(config: SweepConfig, *, retry_failed: bool) -> SweepResult:
     """Resumes the sweep in `output`, which must have been started with these settings.
 

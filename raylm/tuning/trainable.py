@@ -31,11 +31,11 @@ from raylm.trainer.job import Resources, WorkerResult
 from raylm.trainer.supervisor import Decision, ScoreReport
 from raylm.training.attempt import OpenRun, begin_attempt, open_run
 from raylm.training.checks.cluster import check_device
-from raylm.training.launch.failures import describe_failure, find_non_retryable_error, is_storage_fault, record_failure
+from raylm.training.launch.failures import find_non_retryable_error, record_failure
 from raylm.training.launch.startup import import_model_code
 from raylm.training.planning.hardware import Machines
 from raylm.training.result import write_end_event
-from raylm.training.run import has_other_processes, launch
+from raylm.training.run import has_other_processes, launch, plan_run
 from raylm.training.supervisor import open_supervisor
 from raylm.tuning.datasets import SweepData
 from raylm.tuning.resources import trains_in_actor
@@ -48,26 +48,8 @@ from raylm.user_code.imports import forget_imported_files
 _LOCK_TIMEOUT_S = 600.0
 """How long to wait for a lost or orphaned process to release a trial's run directory."""
 _SCHEDULER = "the scheduler stopped it"
-_DIVERGED = "it has diverged"
 _TRAINING_THREAD = ThreadPoolExecutor(1, "raylm-trial")
 """One thread for all trials. Each new thread could get another malloc arena, and each arena keeps its memory."""
-
-
-def describe_trial_failure(error: Exception) -> str:
-    """Returns an error's message. If it recommends `resume=auto`, adds what to do in a sweep instead."""
-    if isinstance(error, DivergenceError):  # in a search for the learning rate, that's expected
-        return f"it diverged at {error.where}: {error.problem}"
-    if isinstance(error, RaylmError) and "resume=" in error.remedy:
-        return f"{error} In a sweep, use --resume --retry-failed instead, or start a new one to change a setting."
-    return describe_failure(error)
-
-
-class TrialFailedError(Exception):
-    """A trial failure that a restart wouldn't fix."""
-
-
-class TrialDivergedError(TrialFailedError):
-    """A trial's loss or metric became NaN or infinite."""
 
 
 class SweepTrial(Trainable):
@@ -115,7 +97,7 @@ class SweepTrial(Trainable):
             self._num_sent = 0
         trial = self._trial
         if trial.state == "failed":
-            raise TrialFailedError(trial.reason)
+            raise TrainingError(f"trial {trial.number}", "has failed before.")
         result: dict[str, object] = {"run_dir": str(run_dir)}
         if self._num_sent < len(trial.reports):
             report = trial.reports[self._num_sent]
@@ -140,10 +122,9 @@ class SweepTrial(Trainable):
         except Exception as error:  # once it's raised again, Tune replaces the actor, whose GPU may be in a bad state
             if isinstance(error, ClusterError) and (run_dir / STOP_FILE).exists():
                 return False  # it was stopped while waiting for its workers, and can resume
-            if find_non_retryable_error([error]) and not is_storage_fault(error):
-                kind = TrialDivergedError if isinstance(error, DivergenceError) else TrialFailedError
-                raise kind(describe_trial_failure(error)) from error
-            raise
+            if isinstance(error, RaylmError) or not find_non_retryable_error([error]):
+                raise
+            raise TrainingError(type(error).__name__, str(error)) from error  # a RaylmError is never restarted
 
     def save_checkpoint(self, checkpoint_dir: str) -> None:
         """Stops training when a scheduler pauses the trial, with a checkpoint in its run directory."""
@@ -188,21 +169,17 @@ class RunningTrial:
         self._configs = configs
         self._report: ScoreReport | None = None
         """The report at which the ranks are waiting."""
-        self._has_ended = False
         self._stack = ExitStack()
         resume = "auto" if read_attempts(configs.trial_dir(trial.number)) else None
         config = configs.build(trial.number, {**trial.settings, "training.resume": resume})
         import_model_code(config, owns_process=True)
         resolved = configs.check_trial(config, trial.settings)
         check_device(config, on_gpu=resources.use_gpu)
-        from raylm.training.planning.layout import keep_precision, plan_layout  # imports PyTorch
-
         with ExitStack() as stack:
             run = stack.enter_context(open_run(resolved, wait_s=_LOCK_TIMEOUT_S))
             self._data = data.load(trial.settings, resolved, run.dir.start, run.scratch)
-            planned = keep_precision(run.config, machines, run.resume_point.checkpoint)
-            layout = plan_layout(planned, self._data, machines, run.dir)
-            layout = replace(layout, engine_gpu_share=resources.engine_gpu_share)  # the sweep has divided its GPUs
+            # The sweep has already divided its GPUs.
+            layout = replace(plan_run(run, self._data, machines), engine_gpu_share=resources.engine_gpu_share)
             configs.dir.check_ownership()  # or the trial would take its run back from a newer driver
             self._job = replace(
                 begin_attempt(run, self._data, layout, resources), is_trial=True, start_time=time.time()
@@ -214,15 +191,11 @@ class RunningTrial:
 
     def _train(self, run: OpenRun, machines: Machines, run_lock: ExitStack, in_process: bool) -> WorkerResult:
         with run_lock:
-            run_lock.callback(self._end)
+            run_lock.callback(self._supervisor.end)
             run_lock.enter_context(keep_history_stored(run.dir))
             result = launch(run, self._job, self._data, machines, self._supervisor, in_process=in_process)
             write_end_event(run.dir, result)
         return result
-
-    def _end(self) -> None:
-        self._has_ended = True
-        self._supervisor.end()
 
     def advance(self) -> bool:
         """Trains until the next report, updates the trial, and returns whether the run goes on. Re-raises its errors.
@@ -266,7 +239,7 @@ class RunningTrial:
         """Answers the waiting report, and returns the next one. None if the run has ended."""
         decision = self._decide(self._report) if self._report else None
         while True:
-            has_ended = self._has_ended
+            has_ended = self._training.done()
             self._report = self._supervisor.wait_for_report(decision)
             if self._report or has_ended:
                 return self._report
@@ -274,11 +247,10 @@ class RunningTrial:
     def _decide(self, report: ScoreReport) -> Decision:
         stop_step = self._trial.stop_step
         if not math.isfinite(report.value):
-            return Decision(report.id, saves=False, stop_reason=_DIVERGED)
-        if report.is_last:
-            return Decision(report.id, self._should_keep(report.step, is_last=True))
-        if stop_step is not None and report.step >= stop_step:
-            return Decision(report.id, self._should_keep(report.step, is_last=True), _SCHEDULER)
+            return Decision(report.id, saves=False, stop_reason="it has diverged")
+        if report.is_last or (stop_step is not None and report.step >= stop_step):
+            reason = None if report.is_last else _SCHEDULER
+            return Decision(report.id, self._should_keep(report.step, is_last=True), reason)
         if (self._job.run_dir.path / STOP_FILE).exists():
             return Decision(report.id, saves=True, stop_reason=REQUESTED)
         return Decision(report.id, self._should_keep(report.step, is_last=False))

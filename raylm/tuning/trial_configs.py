@@ -62,15 +62,6 @@ Samples = list[tuple[Settings, ResolvedRun]]
 """Validated sample trials that together cover every choice and both ends of every range."""
 
 
-def inline_base(config: SweepConfig) -> SweepConfig:
-    """Inlines the base file, which could be edited later, and pins `data.date` so that all trials use the same date.
-
-    Raises:
-        ConfigError: The base is unreadable or invalid.
-    """
-    return config.replace({"base": {"data.date": date.today().isoformat(), **read_base(config)}})
-
-
 def read_base(config: SweepConfig) -> dict[str, Any]:
     """Returns the settings in a sweep's `base`.
 
@@ -112,9 +103,10 @@ class TrialConfigs:
             ConfigError: The base, a key, a condition or the metric is invalid.
         """
         self._base_name = f"base {config.base}" if isinstance(config.base, str) else "base"
-        self.config = inline_base(config)
+        # The base's file could be edited later, and all trials need the same date.
+        self.config = config.replace({"base": {"data.date": date.today().isoformat(), **read_base(config)}})
         self.dir = sweep_dir
-        assert isinstance(self.config.base, dict)  # `inline_base` has read the file
+        assert isinstance(self.config.base, dict)
         self._base = flatten_overrides(self.config.base)
         self.working_dir: str = make_job_paths_relative(os.getcwd())
         self._checked: dict[str, ResolvedRun] = {}

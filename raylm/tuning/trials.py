@@ -104,11 +104,6 @@ class Trial:
         return self.state in ("finished", "stopped")
 
     @property
-    def has_failed_otherwise(self) -> bool:
-        """Whether it failed without diverging, which leaves open how good its settings are."""
-        return self.state == "failed" and not self.has_diverged
-
-    @property
     def last(self) -> TrialReport:
         """The newest report, or a placeholder for step 0."""
         return self.reports[-1] if self.reports else TrialReport(0, math.nan)

@@ -97,7 +97,7 @@ class RateWalk(Searcher):
             if any(_identify(settings) not in results for seeds in rates.values() for settings in seeds):
                 return _Progress(list(rates.values()), is_waiting=True)
             trials = {power: [results[_identify(settings)] for settings in seeds] for power, seeds in rates.items()}
-            if any(trial.has_failed_otherwise for seeds in trials.values() for trial in seeds):
+            if any(trial.state == "failed" and not trial.has_diverged for seeds in trials.values() for trial in seeds):
                 break
             _, best = min((compute_cost(seeds, self.metric, self.mode), power) for power, seeds in trials.items())
             if min(rates) < best < max(rates):

@@ -13,7 +13,7 @@ from raylm.config.names import find_field
 from raylm.config.sweep import SweepConfig
 from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError
-from raylm.tuning.trial_configs import inline_base
+from raylm.tuning.trial_configs import read_base
 
 ROOT = Path(__file__).parents[2]
 TABLE = re.compile(r"(^\|.*\n)+", re.MULTILINE)
@@ -74,7 +74,7 @@ def test_the_base_of_a_sweep_is_recognized_too(tmp_path: Path) -> None:
     (tmp_path / "base.yaml").write_text("base_model: m")
     sweep = {"base": str(tmp_path / "base.yaml"), "space": {"lora.rank": {"choice": [4, 8]}}, "search.name": "grid"}
     with pytest.raises(ConfigError, match=r"base\.yaml: is a configuration for Axolotl"):
-        inline_base(load_config(SweepConfig, sweep))
+        read_base(load_config(SweepConfig, sweep))
 
 
 @pytest.mark.parametrize("tool", [*TOOLS, "Ray Train"])

@@ -11,7 +11,7 @@ from raylm.training.resolve import resolve
 from raylm.tuning.datasets import SweepData
 from raylm.tuning.run import outline_sweep
 from raylm.tuning.sweep_dir import SweepDir
-from raylm.tuning.trial_configs import TrialConfigs, inline_base
+from raylm.tuning.trial_configs import TrialConfigs
 from tests.support.tiny_model import build_tiny_model
 
 pytestmark = pytest.mark.integration
@@ -53,7 +53,7 @@ def test_the_optimizer_recipe_covers_all_optimizers_and_starts_in_their_suggeste
     monkeypatch.chdir(ROOT)
     monkeypatch.setattr("raylm.tuning.space._read_width", lambda model, revision: 4096)
     config = load_config(SweepConfig, ROOT / "tune/optimizers.yaml")
-    points = TrialConfigs(inline_base(config), SweepDir(Path("sweep"))).build_grid()
+    points = TrialConfigs(config, SweepDir(Path("sweep"))).build_grid()
     assert len({point["optimizer.name"] for point in points}) == 23
     for point in points:
         low, high = OPTIMIZERS[point["optimizer.name"]].learning_rates

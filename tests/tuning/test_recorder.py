@@ -13,7 +13,7 @@ from ray.exceptions import ActorDiedError
 from ray.tune import PlacementGroupFactory
 from ray.tune.experiment import Trial as TuneTrial
 
-from raylm.errors import CheckpointWriteError, ClusterError, DataError, StorageError, TrainingError
+from raylm.errors import CheckpointWriteError, ClusterError, DataError, DivergenceError, StorageError, TrainingError
 from raylm.runs.attempts import append_attempt
 from raylm.runs.control import STOP_FILE
 from raylm.runs.events import (
@@ -25,7 +25,6 @@ from raylm.runs.events import (
 from raylm.runs.run_dir import RunDir
 from raylm.tuning.datasets import SweepData
 from raylm.tuning.recorder import TrialRecorder
-from raylm.tuning.trainable import TrialDivergedError, TrialFailedError, describe_trial_failure
 from raylm.tuning.trials import Trial, TrialState, read_trials, write_trial
 from tests.support.conversations import PAIRS, WriteDataset
 from tests.support.waiting import wait_until
@@ -109,7 +108,7 @@ def test_a_sweep_without_a_number_of_trials_gives_up_after_eight_failures(tmp_pa
         recorder.add_trial(number, {})
         trial = start(recorder, number)
         error = TrainingError("step 3", "the loss is nan.", "Continue with resume=auto.")
-        recorder.note_error(trial, TrialFailedError(describe_trial_failure(error)))
+        recorder.note_error(trial, error)
         recorder.on_trial_error(0, [trial], trial)
     assert not recorder.may_add(8)
     assert read_trials(tmp_path)[7].reason.startswith(f"{error} In a sweep, use --resume --retry-failed instead")
@@ -252,7 +251,8 @@ def test_a_sweep_gives_up_if_no_trial_starts_in_time(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("error", "restarts"), [(TrialFailedError("no memory"), 0), (TrialDivergedError("nan"), 0), (ActorDiedError(), 3)]
+    ("error", "restarts"),
+    [(TrainingError("step 1", "no memory"), 0), (DivergenceError("step 1", "nan"), 0), (ActorDiedError(), 3)],
 )
 def test_only_a_lost_trial_is_restarted_and_a_failed_one_cannot_win(
     error: Exception, restarts: int, tmp_path: Path
@@ -266,7 +266,7 @@ def test_only_a_lost_trial_is_restarted_and_a_failed_one_cannot_win(
     assert trial.max_failures == restarts
     recorder.on_trial_error(0, [trial], trial)
     assert read_trials(tmp_path)[0].state == "failed"
-    assert read_trials(tmp_path)[0].has_diverged == isinstance(error, TrialDivergedError)
+    assert read_trials(tmp_path)[0].has_diverged == isinstance(error, DivergenceError)
     assert not trial.metric_analysis
 
 

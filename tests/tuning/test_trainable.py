@@ -11,7 +11,7 @@ from unittest import mock
 
 import pytest
 
-from raylm.errors import CheckpointWriteError, DivergenceError, HostMemoryError, RunDirError, TrainingError
+from raylm.errors import CheckpointWriteError, DivergenceError, HostMemoryError, RaylmError, RunDirError, TrainingError
 from raylm.runs.attempts import read_attempts
 from raylm.runs.checkpoints.writer import CheckpointWriter
 from raylm.runs.control import NO_IMPROVEMENT, STOP_FILE, TIME_LIMIT
@@ -20,9 +20,10 @@ from raylm.runs.metrics import read_metrics
 from raylm.runs.run_dir import RunDir
 from raylm.trainer.job import Resources
 from raylm.training.callbacks import Callback, Run, StepResult
+from raylm.training.launch.failures import find_non_retryable_error, is_storage_fault
 from raylm.training.planning.hardware import Machines
 from raylm.tuning.datasets import SweepData
-from raylm.tuning.trainable import RunningTrial, SweepTrial, TrialFailedError
+from raylm.tuning.trainable import RunningTrial, SweepTrial
 from raylm.tuning.trials import Trial, TrialReport, TrialState, read_trial, write_trial
 from tests.support.waiting import wait_until
 from tests.trainer.support import list_saved_steps
@@ -367,5 +368,7 @@ def test_a_trial_without_a_budget_only_repeats_its_reports(
 @pytest.mark.parametrize("trial", [Trial(0, {}, "failed"), Trial(0, {RATE: -1})])
 def test_a_failure_that_a_restart_would_repeat_is_final(trial: Trial, actor: SweepTrial, tmp_path: Path) -> None:
     write_trial(tmp_path / "sweep", trial)
-    with pytest.raises(TrialFailedError):
+    with pytest.raises(RaylmError) as caught:
         actor.train()
+    assert find_non_retryable_error([caught.value])
+    assert not is_storage_fault(caught.value)

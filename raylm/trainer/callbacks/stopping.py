@@ -80,12 +80,12 @@ class StopRequests(Callback):
             run.stop(REQUESTED)
         elif run.job.deadline and time.time() >= run.job.deadline:
             run.stop(TIME_LIMIT)
-            # So the exported model has a score, unless it would count toward early stopping once the run resumes.
-            run.needs_evaluation = not run.config.training.early_stopping_patience
+            # So the exported model has a score, unless it would count toward early stopping in a resumed run.
+            run.needs_evaluation = run.job.is_trial or not run.config.training.early_stopping_patience
         is_preempted = not self._has_saved and self._node_goes_away()
         if is_preempted:
             self._has_saved = True
             run.needs_backup = True
         # Saving before the evaluation would leave a candidate for the best checkpoint without its score.
         needs_score = run.config.checkpoint.keep_best and (run.save_requested or run.is_over or run.config.exports_best)
-        run.is_urgent = (is_preempted or is_requested) and not needs_score
+        run.is_urgent = (is_preempted or is_requested) and not (needs_score or run.job.is_trial)

@@ -6,22 +6,12 @@ from collections.abc import Mapping
 from raylm.config.metrics import is_batch_metric
 from raylm.runs.checkpoints.layout import read_meta
 from raylm.runs.checkpoints.state import EMA
-from raylm.runs.control import REQUESTED, TIME_LIMIT
+from raylm.runs.control import REQUESTED
 from raylm.runs.metrics import select_numbers
 from raylm.storage.remote_path import retry
 from raylm.trainer.callbacks.base import Callback, Run, StepResult
 from raylm.trainer.callbacks.checkpoints import Checkpoints, compute_score
 from raylm.trainer.supervisor import Decision, ScoreReport, Supervisor
-
-
-class TrialStops(Callback):
-    """Makes sure that stopping a trial costs it no report."""
-
-    def after_step(self, run: Run, result: StepResult) -> None:
-        """Keeps any evaluation ahead of the checkpoint, and scores a trial at its time limit, since it won't resume."""
-        run.is_urgent = False
-        if run.requested_stop == TIME_LIMIT:
-            run.needs_evaluation = True
 
 
 class TrialReports(Callback):
