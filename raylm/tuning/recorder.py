@@ -2,6 +2,7 @@
 
 import logging
 import time
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -14,8 +15,9 @@ from raylm.cluster.placement import Demand
 from raylm.cluster.ray_internals import has_pending_placement_group
 from raylm.cluster.waiting import ResourceWait, describe_wait
 from raylm.config.shared import ClusterConfig
+from raylm.config.sweep import LEARNING_RATE_KEY
 from raylm.console.progress import ProgressLines, RunProgress
-from raylm.errors import DataError, last_line
+from raylm.errors import ConfigError, DataError, DivergenceError, RaylmError, RunDirError, last_line
 from raylm.runs.attempts import read_attempts
 from raylm.runs.checkpoints.layout import find_newest_step
 from raylm.runs.control import STOP_FILE
@@ -23,20 +25,21 @@ from raylm.runs.events import read_events
 from raylm.runs.run_dir import RunDir
 from raylm.runs.storage import upload_history
 from raylm.runs.trackers.uploader import Uploader, join_uploaders, start_uploaders
-from raylm.training.launch.failures import describe_lost_workers, find_first_step_crash
+from raylm.training.launch.failures import describe_lost_workers, find_first_step_crash, is_storage_fault
 from raylm.training.launch.ray_train import free_placement_group
 from raylm.tuning.results import prune_trials
 from raylm.tuning.search import count_trials
 from raylm.tuning.space import Settings, format_settings
-from raylm.tuning.trainable import TrialDivergedError, TrialFailedError
 from raylm.tuning.trial_configs import TrialConfigs
 from raylm.tuning.trials import TRIAL_FILE, Trial, TuneResult, find_best, read_trials, write_trial
+from raylm.tuning.walk import find_first_rate
 from raylm.utils.display import ProgressLine
 from raylm.utils.formatting import quote_argument
 from raylm.version import __version__
 
 logger = logging.getLogger(__name__)
 
+_INSTEAD_OF_RESUME = " In a sweep, use --resume --retry-failed instead, or start a new one to change a setting."
 _ACTOR_START_S = 60
 """Seconds to wait, once the budget is spent, for an actor to start and replay its trial's stored reports."""
 _MAX_FAILURES = 8
@@ -64,6 +67,7 @@ class TrialRecorder(JsonLoggerCallback):
         self.configs = configs
         self.trials = read_trials(configs.dir.path)
         self.is_interrupted = False
+        self.storage_fault: RunDirError | None = None
         self.stopper = _Switch()
         self.cluster = cluster
         self._fingerprint = fingerprint
@@ -93,7 +97,13 @@ class TrialRecorder(JsonLoggerCallback):
     def add_trial(self, number: int, settings: Settings) -> None:
         """Creates a new trial's folder."""
         self.configs.dir.claim_trial(number)
-        self._save(Trial(number, settings))
+        trial = Trial(number, settings, has_comparable_loss=self.configs.has_comparable_loss)
+        if self.configs.config.search_name == "walk":
+            trial.start_rate = find_first_rate(settings, self.trials)
+        elif LEARNING_RATE_KEY in settings:
+            with suppress(ConfigError):  # the user's own optimizer has no default
+                trial.start_rate = self.configs.find_start_rate(settings)
+        self._save(trial)
 
     def may_add(self, number: int) -> bool:
         """Returns whether the budget allows a new trial with this number."""
@@ -148,9 +158,9 @@ class TrialRecorder(JsonLoggerCallback):
         if self._is_over():
             (run_dir / STOP_FILE).touch()
             return
-        self.configs.dir.check_ownership()  # also waits for an outage to pass before a trial is restarted
+        self.configs.dir.check_ownership()
         if self._retries_failed and stored.state == "failed":
-            stored = Trial(stored.number, stored.settings, reports=stored.reports, stop_step=stored.stop_step)
+            stored = replace(stored, state="unfinished", reason="", has_diverged=False)
             self._save(stored)
         if not stored.has_ended and stored.number not in self._running:
             step = find_newest_step(self.configs.dir.locate_trial(stored.number).checkpoints)
@@ -178,25 +188,30 @@ class TrialRecorder(JsonLoggerCallback):
             trial.max_failures = trial.num_failures + self.cluster.max_failures
         attempts = read_attempts(run.path)
         starts_from_zero = bool(attempts) and attempts[-1].first_step == 0  # each restart is an attempt
-        if isinstance(cause := getattr(error, "cause", error), TrialFailedError):
-            trial.max_failures = 0
-            self._reasons[trial] = str(cause)
-            if isinstance(cause, TrialDivergedError):
-                self.trials[int(str(trial))].has_diverged = True
+        if is_storage_fault(cause := getattr(error, "cause", error)):
+            remedy = f"To continue the sweep: raylm sweep --resume {quote_argument(self.configs.dir)}"
+            self.storage_fault = RunDirError(f"trial {int(str(trial))} is unfinished", str(cause), remedy)
+            self.interrupt()
+        elif isinstance(cause, DivergenceError):  # in a search for the learning rate, that's expected
+            self._reasons[trial] = f"it diverged at {cause.where}: {cause.problem}"
+            self.trials[int(str(trial))].has_diverged = True
+        elif isinstance(cause, RaylmError):
+            self._reasons[trial] = str(cause) + (_INSTEAD_OF_RESUME if "resume=" in cause.remedy else "")
         elif starts_from_zero and (crash := find_first_step_crash({0: cause}, run)):
-            trial.max_failures = 0
             self._reasons[trial] = f"{crash} For settings that may help, try this trial with `raylm train`."
         else:
             self._reasons[trial] = describe_lost_workers([cause], run)
+            return
+        trial.max_failures = 0
 
     def on_trial_recover(self, iteration: int, trials: list[TuneTrial], trial: TuneTrial, **info: object) -> None:
         """Logs that Tune is restarting a trial."""
         logger.warning("trial %d was lost and is restarting: %s", int(str(trial)), self._explain(trial))
 
     def on_trial_error(self, iteration: int, trials: list[TuneTrial], trial: TuneTrial, **info: object) -> None:
-        """Marks a trial as failed, and clears its metrics so that Tune's `get_best_result` can't pick it."""
+        """Marks a trial as failed, unless storage is at fault. Clears its metrics so that Tune can't pick it."""
         stored = self.trials[int(str(trial))]
-        if not stored.has_ended:
+        if not stored.has_ended and not self.storage_fault:
             stored.state = "failed"
             stored.reason = self._explain(trial)
             self._save(stored)

@@ -194,11 +194,6 @@ def _is_free(output: str) -> bool:
     return not is_locked(sweep_dir.path / MARKER)
 
 
-def has_started(config: SweepConfig) -> bool:
-    """Returns whether a sweep's `output` has trials to continue."""
-    return SweepDir.locate(config.output).has_trials()
-
-
 def resume_same_sweep(config: SweepConfig, *, retry_failed: bool) -> SweepResult:
     """Resumes the sweep in `output`, which must have been started with these settings.
 
@@ -351,7 +346,9 @@ def _run(
                 show_progress(recorder.describe_progress),
             ):
                 run_on_tune(recorder, data, resources, machines, concurrency)
-        except Exception:  # a user's searcher or scheduler can raise anything; save the results so far first
+            if recorder.storage_fault:
+                raise recorder.storage_fault
+        except Exception:  # also a user's searcher or scheduler, which can raise anything; save the results so far
             finish_sweep(configs, recorder.trials.values(), interrupted=True)
             raise
         result = finish_sweep(configs, recorder.trials.values(), interrupted=recorder.is_interrupted)

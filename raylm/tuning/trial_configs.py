@@ -54,19 +54,12 @@ MANAGED_SETTINGS = ("run.output", "run.overwrite", "training.resume", "export.en
 """Settings that the sweep sets for each trial."""
 _DEFINED_BY = {"loss": "objective", "reward": "rollout.rewards"}
 """For each kind of metric, the setting that determines what it measures."""
+_CHANGE_THE_LOSS = ("objective", "data", "model", "lora.adapter", "rollout")
+"""Settings that can change what the validation loss measures: its formula, its tokens or its reference model."""
 NUM_SAMPLES = 256
 """Number of random points that are checked before the first trial, unless the search is a grid."""
 Samples = list[tuple[Settings, ResolvedRun]]
 """Validated sample trials that together cover every choice and both ends of every range."""
-
-
-def inline_base(config: SweepConfig) -> SweepConfig:
-    """Inlines the base file, which could be edited later, and pins `data.date` so that all trials use the same date.
-
-    Raises:
-        ConfigError: The base is unreadable or invalid.
-    """
-    return config.replace({"base": {"data.date": date.today().isoformat(), **read_base(config)}})
 
 
 def read_base(config: SweepConfig) -> dict[str, Any]:
@@ -110,9 +103,10 @@ class TrialConfigs:
             ConfigError: The base, a key, a condition or the metric is invalid.
         """
         self._base_name = f"base {config.base}" if isinstance(config.base, str) else "base"
-        self.config = inline_base(config)
+        # The base's file could be edited later, and all trials need the same date.
+        self.config = config.replace({"base": {"data.date": date.today().isoformat(), **read_base(config)}})
         self.dir = sweep_dir
-        assert isinstance(self.config.base, dict)  # `inline_base` has read the file
+        assert isinstance(self.config.base, dict)
         self._base = flatten_overrides(self.config.base)
         self.working_dir: str = make_job_paths_relative(os.getcwd())
         self._checked: dict[str, ResolvedRun] = {}
@@ -142,6 +136,7 @@ class TrialConfigs:
         """Seed for the search."""
         self.metric = self.config.metric or ("eval/loss" if first_config.data.has_evaluation else "train/loss")
         """Metric by which trials are compared."""
+        self.has_comparable_loss = not any(key.startswith(_CHANGE_THE_LOSS) for key in self.config.space)
         _check_metric(self.metric, first_config)
 
     def _check_keys(self) -> None:
@@ -301,14 +296,14 @@ class TrialConfigs:
         if self.config.search_name == "walk":
             for point in points:
                 start = read_positive_number(point, LEARNING_RATE_KEY)
-                point[LEARNING_RATE_KEY] = start or self._find_start_rate(point)
+                point[LEARNING_RATE_KEY] = start or self.find_start_rate(point)
             given = read_positive_number(self.base_settings, LEARNING_RATE_KEY)
             if given and LEARNING_RATE_KEY in self._set and all(point[LEARNING_RATE_KEY] != given for point in points):
                 remedy = "Remove it, or give each its own in the space, with `when` (docs/sweeps.md)."
                 raise ConfigError(LEARNING_RATE_KEY, "could be meant for any of the optimizers.", remedy)
         return points
 
-    def _find_start_rate(self, settings: Settings) -> float:
+    def find_start_rate(self, settings: Settings) -> float:
         """Returns the learning rate that a trial would have if the sweep didn't search it.
 
         A rate suits only one optimizer. So if several are compared, the base's rate is for the user's own optimizers,

@@ -1,5 +1,6 @@
 """What a sweep stores when Ray Tune calls it, and how it keeps to its budget."""
 
+import errno
 import json
 import logging
 from pathlib import Path
@@ -12,7 +13,7 @@ from ray.exceptions import ActorDiedError
 from ray.tune import PlacementGroupFactory
 from ray.tune.experiment import Trial as TuneTrial
 
-from raylm.errors import ClusterError, DataError, TrainingError
+from raylm.errors import CheckpointWriteError, ClusterError, DataError, DivergenceError, StorageError, TrainingError
 from raylm.runs.attempts import append_attempt
 from raylm.runs.control import STOP_FILE
 from raylm.runs.events import (
@@ -24,7 +25,6 @@ from raylm.runs.events import (
 from raylm.runs.run_dir import RunDir
 from raylm.tuning.datasets import SweepData
 from raylm.tuning.recorder import TrialRecorder
-from raylm.tuning.trainable import TrialDivergedError, TrialFailedError, describe_trial_failure
 from raylm.tuning.trials import Trial, TrialState, read_trials, write_trial
 from tests.support.conversations import PAIRS, WriteDataset
 from tests.support.waiting import wait_until
@@ -108,7 +108,7 @@ def test_a_sweep_without_a_number_of_trials_gives_up_after_eight_failures(tmp_pa
         recorder.add_trial(number, {})
         trial = start(recorder, number)
         error = TrainingError("step 3", "the loss is nan.", "Continue with resume=auto.")
-        recorder.note_error(trial, TrialFailedError(describe_trial_failure(error)))
+        recorder.note_error(trial, error)
         recorder.on_trial_error(0, [trial], trial)
     assert not recorder.may_add(8)
     assert read_trials(tmp_path)[7].reason.startswith(f"{error} In a sweep, use --resume --retry-failed instead")
@@ -251,7 +251,8 @@ def test_a_sweep_gives_up_if_no_trial_starts_in_time(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("error", "restarts"), [(TrialFailedError("no memory"), 0), (TrialDivergedError("nan"), 0), (ActorDiedError(), 3)]
+    ("error", "restarts"),
+    [(TrainingError("step 1", "no memory"), 0), (DivergenceError("step 1", "nan"), 0), (ActorDiedError(), 3)],
 )
 def test_only_a_lost_trial_is_restarted_and_a_failed_one_cannot_win(
     error: Exception, restarts: int, tmp_path: Path
@@ -265,8 +266,28 @@ def test_only_a_lost_trial_is_restarted_and_a_failed_one_cannot_win(
     assert trial.max_failures == restarts
     recorder.on_trial_error(0, [trial], trial)
     assert read_trials(tmp_path)[0].state == "failed"
-    assert read_trials(tmp_path)[0].has_diverged == isinstance(error, TrialDivergedError)
+    assert read_trials(tmp_path)[0].has_diverged == isinstance(error, DivergenceError)
     assert not trial.metric_analysis
+
+
+@pytest.mark.parametrize(
+    "error",
+    [
+        StorageError("s3://runs/sweep", "has expired credentials."),
+        CheckpointWriteError("step-00000002", "cannot be written."),
+        OSError(errno.ENOSPC, "No space left on device"),
+    ],
+)
+def test_a_storage_fault_stops_the_sweep_and_leaves_its_trial_unfinished(error: Exception, tmp_path: Path) -> None:
+    recorder = make_recorder(make_trial_configs(tmp_path))
+    recorder.add_trial(0, {})
+    trial = start(recorder, 0)
+    trial.max_failures = 3
+    recorder.note_error(trial, error)
+    recorder.on_trial_error(0, [trial], trial)
+    assert (trial.max_failures, read_trials(tmp_path)[0].state) == (0, "unfinished")
+    assert not recorder.may_add(1)
+    assert str(error) in str(recorder.storage_fault)
 
 
 def test_a_trials_failures_count_since_its_last_checkpoint(tmp_path: Path) -> None:

@@ -21,7 +21,7 @@ from dataclasses import asdict, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from raylm.errors import CheckpointError, RaylmError, TakenOverError
+from raylm.errors import CheckpointError, CheckpointWriteError, RaylmError, TakenOverError
 from raylm.runs.checkpoints.layout import (
     META_FILE,
     CheckpointMeta,
@@ -103,7 +103,7 @@ class CheckpointWriter:
         self._keep_last = keep_last
         self._keep_best = keep_best
         self._thread: threading.Thread | None = None
-        self._error: CheckpointError | None = None
+        self._error: CheckpointWriteError | None = None
         self.written_bytes = 0
         """Grows as long as a write makes progress."""
         if rank == 0:
@@ -168,7 +168,7 @@ class CheckpointWriter:
             if self._rank == 0 and isinstance(folder, Path):
                 shutil.rmtree(folder, ignore_errors=True)
             remedy = "Free disk space" if isinstance(folder, Path) else "Fix this"
-            self._error = CheckpointError(
+            self._error = CheckpointWriteError(
                 str(target),
                 f"cannot be written: {str(error).rstrip('.')}.",
                 f"Earlier checkpoints are kept. {remedy} and continue with resume=auto.",
