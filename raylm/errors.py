@@ -161,12 +161,20 @@ class StorageError(RunDirError):
     """The run's object storage is unreachable or rejected a request."""
 
 
+class TakenOverError(RunDirError):
+    """A newer job writes to the same URI."""
+
+
 class FormatError(RunDirError):
     """A run or sweep was written by a newer release, or by one from before the oldest format that raylm reads."""
 
 
 class CheckpointError(RaylmError):
     """A checkpoint can't be written, is incomplete, or was saved with a different configuration."""
+
+
+class CheckpointWriteError(CheckpointError, RunDirError):
+    """The run's disk or bucket didn't take a checkpoint."""
 
 
 class ClusterError(RaylmError):

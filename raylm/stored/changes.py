@@ -40,5 +40,9 @@ CHANGES: list[Change] = [
     Added("inference settings", "data.*.encoding", was=None),
     Added("settings", "data.check_columns", was=False),
     Added("settings", "data.plain_values", was=True),
+    Added("checkpoint", "tie_break", was=0.0),
+    Added("trial", "reports.*.tie_break", was=0.0),
+    Added("trial", "start_rate", was=None),
+    Added("trial", "has_comparable_loss", was=False),
 ]
 """An entry's `kind` is the name of a `Stored` type, or `settings` for training settings wherever they're stored."""

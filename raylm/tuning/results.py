@@ -24,7 +24,8 @@ from raylm.runs.checkpoints.layout import find_checkpoint, find_newest_step, lis
 from raylm.runs.run_dir import RunDir, record_locations
 from raylm.storage.files import write_atomically
 from raylm.storage.filesystem import get_scheme
-from raylm.storage.remote_path import delete_path, parse_path, retry, to_location
+from raylm.storage.remote_path import delete_path, parse_path, to_location
+from raylm.storage.retries import check_before_writes
 from raylm.storage.urls import hide_secrets
 from raylm.training.launch.export_task import run_export
 from raylm.training.resolve import make_inputs_absolute
@@ -78,6 +79,7 @@ class SweepResult(ReadableResult):
         best_config: Path of best.yaml, a training configuration with its hyperparameters.
         export_dir: Folder of its exported model.
         export_failed: Whether `export_best` asked for that model, but it couldn't be written.
+        is_cut_short: Whether a failed trial ended a walk, so that a better learning rate may have been missed.
         signal: For `--json`: 2 after Ctrl-C, 15 after SIGTERM, or None. `raylm.sweep` raises instead.
 
     Example:
@@ -104,6 +106,7 @@ class SweepResult(ReadableResult):
     export_dir: str | None = None
     export_failed: bool = False
     signal: int | None = None
+    is_cut_short: bool = False
 
     @property
     def result_grid(self) -> "ResultGrid":
@@ -153,7 +156,10 @@ class SweepResult(ReadableResult):
         if self.export_dir and self.is_above_default:
             rows.append(("note", _FORGETTING))
             rows.append(("check it", f"raylm evaluate {sweep} {_GENERAL_TASKS}"))
-        if self.interrupted:
+        if self.is_cut_short:
+            rows.append(("cut short", "A failed trial ended the walk, so a better learning rate may have been missed."))
+            rows.append(("retry it", f"raylm sweep --resume {sweep} --retry-failed"))
+        elif self.interrupted:
             rows.append(("resume it", f"raylm sweep --resume {sweep}"))
         return "\n".join([*lines, format_labeled([(label, shorten_paths(text)) for label, text in rows])])
 
@@ -165,7 +171,7 @@ def finish_sweep(configs: TrialConfigs, trials: Collection[Trial], *, interrupte
     mode = configs.config.mode
     for trial in trials:
         if not trial.has_ended:  # it may have been killed between a score and its checkpoint
-            trial.drop_reports_after(retry(find_newest_step, sweep_dir.locate_trial(trial.number).checkpoints))
+            trial.drop_reports_after(find_newest_step(sweep_dir.locate_trial(trial.number).checkpoints))
     rows = [_build_row(configs, trial) for trial in rank_trials(trials, configs.metric, mode)]
     text = io.StringIO()
     writer = csv.DictWriter(text, rows[0] if rows else ["trial"])  # with only \n as the line end, \r wouldn't be quoted
@@ -182,9 +188,11 @@ def finish_sweep(configs: TrialConfigs, trials: Collection[Trial], *, interrupte
     else:
         for link in (sweep_dir.store / BEST_FILE, sweep_dir.store / BEST):
             if link.is_symlink() or link.is_file():
-                delete_path(link)
+                with check_before_writes(sweep_dir.check_ownership):
+                    delete_path(link)
     report = sweep_dir.upload(write_sweep_report(sweep_dir.path, trials, ranking, mode))
-    return replace(result, ranking=ranking, report=report)
+    failed = any(trial.state == "failed" and not trial.has_diverged for trial in trials)
+    return replace(result, ranking=ranking, report=report, is_cut_short=failed and configs.config.search_name == "walk")
 
 
 def prune_trials(configs: TrialConfigs, trials: Collection[Trial]) -> set[int]:
@@ -195,9 +203,9 @@ def prune_trials(configs: TrialConfigs, trials: Collection[Trial]) -> set[int]:
     completed = [trial for trial in trials if trial.has_result]
     losers = {trial.number for trial in rank_trials(completed, configs.metric, configs.config.mode)[1:]}
     for number in losers:
-        for checkpoint in retry(list_checkpoints, configs.dir.locate_trial(number).checkpoints):
-            configs.dir.check_ownership()
-            retry(remove_checkpoint, checkpoint)
+        for checkpoint in list_checkpoints(configs.dir.locate_trial(number).checkpoints):
+            with check_before_writes(configs.dir.check_ownership):
+                remove_checkpoint(checkpoint)
     return losers
 
 
@@ -233,7 +241,7 @@ def _add_best(result: SweepResult, configs: TrialConfigs, trial: Trial, report: 
             result = replace(result, is_above_default=rate > find_base_rate(values))
     needs_model = configs.config.export_best and not result.interrupted
     try:
-        checkpoint = retry(find_checkpoint, best_run / run.checkpoints.name, report.step)
+        checkpoint = find_checkpoint(best_run / run.checkpoints.name, report.step)
     except CheckpointError as error:
         logger.warning("%s", error)
         return replace(result, export_failed=needs_model)
@@ -249,8 +257,8 @@ def _export_best(run: RunDir, step: int, own_config: TrainConfig) -> bool:
     from raylm.exporting.checkpoint import read_export_source  # imports PyTorch
 
     export = run.store / run.export.name
-    record = retry(read_record, export)
-    if record and record.step == step and retry((export / "config.json").is_file):  # a server may be reading it
+    record = read_record(export)
+    if record and record.step == step and (export / "config.json").is_file():  # a server may be reading it
         return True
     is_trusted = own_config.model.trust_remote_code
     try:

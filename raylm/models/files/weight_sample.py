@@ -171,8 +171,8 @@ def _find_weight_files(model: str, revision: str | None) -> Sequence[AnyPath | _
         return [open_model_uri(model) / name for name in names]
     if not is_hub_id(model) or all((folder / name).is_file() for name in names):
         return [folder / name for name in names]
-    with as_connection_error():
-        ask_for_commit(model, "model", folder.name, is_needed=False)  # fails at once during an outage
+    with as_connection_error(model, "model"):
+        ask_for_commit(model, "model", folder.name, is_needed=True)  # fails quickly without a network
     return [_HubFile(model, folder.name, name) for name in names]
 
 

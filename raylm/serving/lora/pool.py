@@ -30,6 +30,7 @@ from raylm.models.lora.base_model import BaseSample
 from raylm.models.lora.files import WEIGHTS_FILE, Shape, translate_for_vllm
 from raylm.serving.lora.store import AdapterStore
 from raylm.storage.filesystem import describe_io_error
+from raylm.storage.retries import fail_fast
 from raylm.utils.ttl_cache import TtlCache
 
 if TYPE_CHECKING:
@@ -41,6 +42,12 @@ T = TypeVar("T")
 
 REFUSAL_TTL_S = 60.0
 """Seconds until a refused version is tried again, since the reason may have passed, such as a lack of memory."""
+_MAX_COPIES = 3
+"""How many versions one check tries, if each is replaced while it's copied."""
+
+
+class _ReplacedError(ServingError):
+    """An adapter's files have changed while they were copied."""
 
 
 class UnknownAdapterError(ServingError):
@@ -164,7 +171,7 @@ class AdapterPool:
         adapter.current = None
         await self._delete_unused_copies(adapter)
 
-    async def _refresh(self, adapter: _Adapter) -> None:
+    async def _refresh(self, adapter: _Adapter, num_tries: int = _MAX_COPIES) -> None:
         """Loads the adapter if its files are new or have changed. If that fails, keeps any version already loaded."""
         name = adapter.name
         version = None
@@ -178,6 +185,9 @@ class AdapterPool:
                 adapter.copies.append(adapter.current)
                 adapter.error = None
         except Exception as error:  # requests raise it, since nobody awaits this task
+            if isinstance(error, _ReplacedError) and num_tries > 1:
+                await self._refresh(adapter, num_tries - 1)
+                return
             if isinstance(error, ModelError):
                 adapter.refused_version = version
                 adapter.refused_until_s = time.monotonic() + REFUSAL_TTL_S
@@ -236,7 +246,7 @@ class AdapterPool:
             self._store.copy(name, folder)
         finally:
             if self._store.read_version(name) != version:
-                raise ServingError(f"adapter {name}", "its files are being written.", "Try again.")
+                raise _ReplacedError(f"adapter {name}", "its files are being written.", "Try again.")
         translate_for_vllm(folder, folder, self._linear)
         self._on_load(name, folder)
         return rank
@@ -260,7 +270,8 @@ class AdapterPool:
         return lora_request
 
     async def _run_in_thread(self, function: Callable[..., T], *arguments: object) -> T:
-        return await asyncio.get_running_loop().run_in_executor(self._threads, function, *arguments)
+        call = fail_fast()(function)  # requests are waiting, and the next refresh tries again
+        return await asyncio.get_running_loop().run_in_executor(self._threads, call, *arguments)
 
 
 def _is_up_to_date(adapter: _Adapter, version: str) -> bool:

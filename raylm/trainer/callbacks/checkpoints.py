@@ -11,14 +11,13 @@ from typing import Protocol
 import torch
 
 from raylm.errors import CheckpointError
-from raylm.runs.checkpoints.layout import CheckpointMeta, read_meta
+from raylm.runs.checkpoints.layout import CheckpointMeta, compute_tie_break, read_meta
 from raylm.runs.checkpoints.reader import SavedState
 from raylm.runs.checkpoints.state import TensorRange
 from raylm.runs.checkpoints.writer import CheckpointWriter
 from raylm.runs.control import REQUESTED, TIME_LIMIT
 from raylm.runs.events import Phase
 from raylm.runs.storage import check_ownership
-from raylm.storage.remote_path import retry
 from raylm.trainer.callbacks.base import Callback, Run, StepResult
 from raylm.trainer.callbacks.interval import Interval
 from raylm.trainer.channel import Channel
@@ -67,7 +66,7 @@ class Checkpoints(Callback):
         strategy = run.strategy
         config = run.config.checkpoint
         if job.start_from:
-            state = SavedState(job.start_from, retry(read_meta, job.start_from))
+            state = SavedState(job.start_from, read_meta(job.start_from))
             strategy.load_state(state)
             if run.scaler:
                 run.scaler.load_state(state)
@@ -78,8 +77,6 @@ class Checkpoints(Callback):
             minutes=config.interval_minutes,
         )
         self._saved_at = time.monotonic()
-        if strategy.rank == 0:  # rank 0's writer deletes unfinished uploads, so the run must still be ours
-            retry(check_ownership, job.run_dir)
         # A random name that all ranks share: the sum over ranks broadcasts rank 0's number.
         token = torch.tensor(secrets.randbits(60) if strategy.rank == 0 else 0, device=strategy.device)
         self._writer = CheckpointWriter(
@@ -91,6 +88,7 @@ class Checkpoints(Callback):
             keep_best=config.keep_best,
             send_history=self._channel.flush,
             store_history=lambda: self._channel.supervisor.store_history(self._channel.group),
+            check_ownership=partial(check_ownership, job.run_dir),
             on_complete=partial(_announce, run, self._channel),
         )
 
@@ -128,6 +126,7 @@ class Checkpoints(Callback):
             run.step,
             loss,
             score=self._score(run) if _can_be_best(run) else None,
+            tie_break=compute_tie_break(run.metrics) if run.job.is_trial else 0.0,
             metric=metric,
             attempts=run.job.attempts,
             window_start=self._data.find_window_start(run),
