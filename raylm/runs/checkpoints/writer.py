@@ -103,7 +103,7 @@ class CheckpointWriter:
         self._keep_last = keep_last
         self._keep_best = keep_best
         self._thread: threading.Thread | None = None
-        self._error: CheckpointWriteError | None = None
+        self._error: CheckpointError | None = None
         self.written_bytes = 0
         """Grows as long as a write makes progress."""
         if rank == 0:
