@@ -42,7 +42,10 @@ class JsonRows:
         self._column = 1
         opening = _OPENING.match(self._text)
         assert opening
-        self._end = _LMFLOW_END if opening[2] else _LIST_END if opening[1] else _END
+        if opening[2]:
+            self._end = _LMFLOW_END
+        else:
+            self._end = _LIST_END if opening[1] else _END
         self.lmflow = dict(re.findall(r'"([^"]*)"\s*:\s*"([^"]*)"', opening[2])) if opening[2] else None
         self._move_to(opening.end())
 

@@ -25,14 +25,16 @@ def format_shown(value: object, code: str) -> str | None:
         moment = datetime.datetime.fromisoformat(value.isoformat())
         shows_time = re.search("[hs]", _DECORATION.sub("", code).lower())
         shows_date = re.search("[dy]", _DECORATION.sub("", code).lower())
-        return format_plain(moment if shows_time and shows_date else moment.time() if shows_time else moment.date())
+        if not shows_time:
+            return format_plain(moment.date())
+        return format_plain(moment if shows_date else moment.time())
     if isinstance(value, str | bool | datetime.time) or code.lower() in ("general", "@"):
         return format_plain(value)
     if not isinstance(value, int | float) or re.search(r"\[[<=>]", code):
         return None
     sections = code.split(";")  # for positive numbers, negative ones and zero
-    position = 1 if value < 0 else 2 if value == 0 else 0
-    if position < len(sections) and position:
+    position = 1 if value < 0 else 2
+    if value <= 0 and position < len(sections):
         return _format_number(abs(Decimal(format_plain(value))), sections[position])
     return _format_number(Decimal(format_plain(value)), sections[0])
 

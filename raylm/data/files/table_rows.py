@@ -184,7 +184,9 @@ def _convert(value: object, plain: bool) -> JsonValue:
     if isinstance(value, float):
         if math.isinf(value):
             return "Infinity" if value > 0 else "-Infinity"
-        return None if math.isnan(value) else float(value) if plain else value
+        if math.isnan(value):
+            return None
+        return float(value) if plain else value
     if isinstance(value, np.float32):
         return _convert(float(str(value)), plain)  # 3.8, not 3.799999952316284
     if isinstance(value, list | tuple):

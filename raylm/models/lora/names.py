@@ -1,4 +1,4 @@
-"""Translates an adapter's names into those of the class that raylm loads its base model with.
+"""Translates an adapter's names for the class that raylm loads its base model with.
 
 A multimodal checkpoint has several classes, which nest the same text decoder differently: its blocks are `model.layers`
 in the text-only class, and `model.language_model.layers` or `language_model.model.layers` in the others. PEFT saves the
