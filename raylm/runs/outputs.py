@@ -115,9 +115,11 @@ def _swap(source: Path, staging: RemotePath, sizes: dict[str, int]) -> None:
     stored = target.list_sizes()
     model = {path.name for path in list_model_files(target)}
     edited = {"README.md", *(path.name for path in list_licenses(target))}.intersection(stored) - model
-    if any(f"{staging.name}/{name}" not in stored for name in sizes):
-        raise explain_takeover(target)
     other_uploads = {name.partition("/")[0] for name in stored if name.startswith(UPLOAD_PREFIX)} - {staging.name}
+    # A newer job can't cancel an upload whose first file is still on its way.
+    was_filled = bool(model) and staging.name.endswith(_NEW) and not any(name.endswith(_NEW) for name in other_uploads)
+    if was_filled or any(f"{staging.name}/{name}" not in stored for name in sizes):
+        raise explain_takeover(target)
     for name in (*other_uploads, *model.intersection(MODEL_CONFIGS)):
         (target / name).delete()
 
