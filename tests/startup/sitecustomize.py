@@ -5,6 +5,12 @@ to full garbage collections that find nothing. Young objects are still collected
 """
 
 import gc
+import os
 
 young, middle, _ = gc.get_threshold()
 gc.set_threshold(young, middle, 1000)
+
+if "RAYLM_TEST_DAY" in os.environ:
+    from tests.support.bad_day import join_day
+
+    join_day(setattr)
