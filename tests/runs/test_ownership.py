@@ -11,7 +11,7 @@ import flask
 import pytest
 import torch
 
-from raylm.errors import CheckpointError, ModelError, TakenOverError
+from raylm.errors import CheckpointError, ModelError, StorageError, TakenOverError
 from raylm.exporting.save import check_output_folder
 from raylm.runs.checkpoints.layout import CheckpointMeta, find_checkpoint, read_meta
 from raylm.runs.checkpoints.reader import SavedState
@@ -22,7 +22,7 @@ from raylm.runs.ownership import claim
 from raylm.runs.run_dir import MARKER, RunDir, delete_run
 from raylm.runs.storage import check_ownership, restore_history, store_model, upload_history
 from raylm.storage import filesystem
-from raylm.storage.remote_path import RemotePath
+from raylm.storage.remote_path import Chunks, RemotePath
 from raylm.tuning.sweep_dir import SweepDir
 
 pytestmark = pytest.mark.integration
@@ -190,6 +190,27 @@ def test_a_write_that_arrives_after_a_newer_job_has_finished_changes_nothing(
     assert "resume" not in str(raised.value)
     assert read_files(store) == finished
     assert not any("older" in name or b"older" in content for name, content in finished.items())
+
+
+@in_buckets
+def test_an_upload_that_starts_late_leaves_a_newer_output_alone(
+    store: RemotePath, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    write_chunks = RemotePath.write_chunks
+
+    def write(files: dict[str, bytes]) -> None:
+        with stage_output(store) as folder:
+            write_model(folder, files)
+
+    def write_late(path: RemotePath, chunks: Chunks) -> None:
+        monkeypatch.setattr(RemotePath, "write_chunks", write_chunks)
+        Context().run(write, NEW)
+        write_chunks(path, chunks)
+
+    monkeypatch.setattr(RemotePath, "write_chunks", write_late)
+    with pytest.raises(StorageError, match="taken over by a newer job"):
+        write(OLD)
+    assert read_files(store) == NEW
 
 
 def prune(run: RunDir) -> None:
