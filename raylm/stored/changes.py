@@ -44,5 +44,6 @@ CHANGES: list[Change] = [
     Added("trial", "reports.*.tie_break", was=0.0),
     Added("trial", "start_rate", was=None),
     Added("trial", "has_comparable_loss", was=False),
+    Removed("trial", "stop_step"),
 ]
 """An entry's `kind` is the name of a `Stored` type, or `settings` for training settings wherever they're stored."""

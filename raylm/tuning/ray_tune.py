@@ -54,7 +54,7 @@ def run_on_tune(
     searcher = ResumingSearcher(recorder)
     numbers = searcher.numbers
     scheduler = build_scheduler(configs)
-    _filter_decisions(scheduler)
+    _ignore_replays(scheduler, recorder)
     watch_trial_errors(scheduler, recorder.note_error)
     experiment = configs.dir.path / TUNE_FOLDER / f"tune-{secrets.token_hex(4)}"
     shutil.rmtree(experiment.parent, ignore_errors=True)
@@ -93,26 +93,23 @@ def run_on_tune(
             raise error.__context__ or error from None  # Tune turns a callback's error into text
 
 
-def _filter_decisions(scheduler: TrialScheduler) -> None:
-    """Keeps a scheduler from stopping trials behind their backs.
-
-    A trial is told to stop and then ends by itself, because Tune would kill it while it's writing a checkpoint.
-    Decisions about replayed reports are ignored: these can arrive in a different order than before, which could make
-    the scheduler stop a trial that it originally let continue.
-    """
+def _ignore_replays(scheduler: TrialScheduler, recorder: TrialRecorder) -> None:
+    """Lets a scheduler learn from replayed reports, but only decide about new ones. Replays can arrive in a different
+    order than before, which could make it stop a trial that it originally let continue."""
     decide = scheduler.on_trial_result
-    stopped: set[Trial] = set()  # a scheduler expects no more reports from a trial that it has stopped
+    overruled: set[Trial] = set()  # a scheduler expects no more reports from a trial that it has stopped
 
     def on_trial_result(controller: TuneController, trial: Trial, result: dict[str, Any]) -> str:
-        if trial in stopped or is_repeated(trial, result):
+        if trial in overruled or is_repeated(trial, result):
             return scheduler.CONTINUE
         decision = decide(controller, trial, result)
-        is_new = "trial" in result
-        if decision == scheduler.STOP:
-            stopped.add(trial)
-            if is_new:
-                result["trial"].stop_step = result["step"]
-        return decision if is_new and decision != scheduler.STOP else scheduler.CONTINUE
+        if "trial" not in result:
+            if decision == scheduler.STOP:
+                overruled.add(trial)
+            return scheduler.CONTINUE
+        if decision == scheduler.PAUSE:
+            recorder.suspend(int(str(trial)))
+        return decision
 
     vars(scheduler)["on_trial_result"] = on_trial_result
 

@@ -128,6 +128,10 @@ class TrialRecorder(JsonLoggerCallback):
         self.is_interrupted = True
         logger.info("stopping the sweep once its trials have saved their checkpoints")
 
+    def suspend(self, number: int) -> None:
+        """Asks a trial, like any run, to stop with a checkpoint that it can resume from, even if it's losing."""
+        (self.configs.trial_dir(number) / STOP_FILE).touch()
+
     def on_step_end(self, iteration: int, trials: list[TuneTrial], **info: object) -> None:
         """Asks the trials to stop once the sweep is interrupted or out of budget, and stops Tune after they have.
 
@@ -147,7 +151,7 @@ class TrialRecorder(JsonLoggerCallback):
         for number, progress in self._running.items():
             self._start_trackers(number, progress)
             if self._is_over():
-                (self.configs.trial_dir(number) / STOP_FILE).touch()
+                self.suspend(number)
 
     def on_trial_start(self, iteration: int, trials: list[TuneTrial], trial: TuneTrial, **info: object) -> None:
         """Starts tracking a trial before its first step, or tells it not to train if the sweep is over."""
@@ -156,7 +160,7 @@ class TrialRecorder(JsonLoggerCallback):
         run_dir = self.configs.trial_dir(stored.number)
         (run_dir / STOP_FILE).unlink(missing_ok=True)
         if self._is_over():
-            (run_dir / STOP_FILE).touch()
+            self.suspend(stored.number)
             return
         self.configs.dir.check_ownership()
         if self._retries_failed and stored.state == "failed":
@@ -169,11 +173,19 @@ class TrialRecorder(JsonLoggerCallback):
             self._running[stored.number] = RunProgress(run_dir, trial=stored.number)
 
     def log_trial_result(self, iteration: int, trial: TuneTrial, result: dict[str, Any]) -> None:
-        """Stores a trial that has a new report or has ended."""
+        """Stores a trial that has a new report or has ended. If the scheduler has stopped it, has Tune save it."""
         if "trial" in result:
             self._save(result.pop("trial"))
+        is_stopped = result.pop("is_training", False) and result["done"]  # Tune sets `done` for the scheduler
         if not is_repeated(trial, result):
             super().log_trial_result(iteration, trial, result)
+        if is_stopped:
+            result["should_checkpoint"] = True
+
+    def log_trial_save(self, trial: TuneTrial) -> None:
+        """Marks a trial as stopped now that its checkpoints are complete, unless it's only paused."""
+        if trial.last_result["done"]:
+            self._save(replace(self.trials[int(str(trial))], state="stopped"))
 
     def on_trial_complete(self, iteration: int, trials: list[TuneTrial], trial: TuneTrial, **info: object) -> None:
         """Logs the trial's result, ends its trackers and deletes checkpoints that are no longer needed."""

@@ -3,15 +3,17 @@
 A trial first replays its stored reports, without training, so the searcher and scheduler of a resumed sweep catch up.
 Then it trains in a thread, which waits at each report until Tune asks for the next (supervisor.py). Only a score
 that could win the sweep gets a checkpoint, since writing one can take longer than the steps between two reports.
-It's a class because Tune gives a function trainable no time to release its workers or its GPU.
+
+When a scheduler stops or pauses a trial, Tune calls `save_checkpoint` and waits for it, however long it takes. That
+ends the run at its report. A function trainable would get no such time to write, or to release its workers.
 """
 
 import math
 import os
 import time
-from collections.abc import Mapping
-from concurrent.futures import ThreadPoolExecutor, wait
-from contextlib import ExitStack, suppress
+from collections.abc import Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 
@@ -46,7 +48,6 @@ from raylm.user_code.imports import forget_imported_files
 
 _LOCK_TIMEOUT_S = 600.0
 """How long to wait for a lost or orphaned process to release a trial's run directory."""
-_SCHEDULER = "the scheduler stopped it"
 _TRAINING_THREAD = ThreadPoolExecutor(1, "raylm-trial")
 """One thread for all trials. Each new thread could get another malloc arena, and each arena keeps its memory."""
 
@@ -82,11 +83,6 @@ class SweepTrial(Trainable):
         self._running: RunningTrial | None = None
         self._num_sent = 0
 
-    def train(self) -> dict[str, object]:
-        """Numbers the reports by their place in the trial. Tune would count the ones that a restart repeats."""
-        result: dict[str, object] = super().train()
-        return result | {"training_iteration": self._num_sent}
-
     def step(self) -> dict[str, object]:
         """Returns the next report. If it isn't a replay, the result includes the `trial` for the driver to save."""
         run_dir = self._configs.trial_dir(int(self.trial_name))
@@ -103,30 +99,32 @@ class SweepTrial(Trainable):
             self._num_sent += 1
             result["done"] = trial.has_ended and report is trial.last
         else:
-            trial.stop_step = read_trial(run_dir).stop_step
-            may_train = self._running or not (run_dir / STOP_FILE).exists()
-            result["done"] = not (may_train and self._train_to_report(trial, run_dir))
-            result["trial"] = trial
+            is_training = self._train_to_report(trial, run_dir)
+            result |= {"trial": trial, "is_training": is_training, "done": not is_training}
             report = trial.last
             self._num_sent = len(trial.reports)
+        result["training_iteration"] = self._num_sent  # Tune would also count the reports that a restart repeats
         return result | report.to_result(self._configs.metric)
 
     def _train_to_report(self, trial: Trial, run_dir: Path) -> bool:
+        if not self._running and (run_dir / STOP_FILE).exists():
+            return False
         try:
-            with record_failure(RunDir(run_dir)):
+            with _classify_errors(run_dir):
                 self._running = self._running or RunningTrial(
                     trial, self._configs, self._data, self._resources, self._machines
                 )
                 return self._running.advance()
-        except Exception as error:  # once it's raised again, Tune replaces the actor, whose GPU may be in a bad state
-            if isinstance(error, ClusterError) and (run_dir / STOP_FILE).exists():
+        except ClusterError:
+            if (run_dir / STOP_FILE).exists():
                 return False  # it was stopped while waiting for its workers, and can resume
-            if isinstance(error, RaylmError) or not find_non_retryable_error([error]):
-                raise
-            raise TrainingError(type(error).__name__, str(error)) from error  # a RaylmError is never restarted
+            raise
 
     def save_checkpoint(self, checkpoint_dir: str) -> None:
-        """Stops training when a scheduler pauses the trial, with a checkpoint in its run directory."""
+        """Ends the run for the scheduler. Its checkpoints are in its run directory, so Tune's stays empty."""
+        if self._running:
+            with _classify_errors(self._configs.trial_dir(int(self.trial_name))):
+                self._running.stop()
         self.cleanup()
 
     def load_checkpoint(self, checkpoint: object) -> None:
@@ -143,10 +141,23 @@ class SweepTrial(Trainable):
         if self._running:
             from raylm.utils.device import release_freed_memory  # imports PyTorch
 
-            self._running.stop()
+            self._running.close()
             self._running = None
             forget_imported_files()
             release_freed_memory()
+
+
+@contextmanager
+def _classify_errors(run_dir: Path) -> Iterator[None]:
+    """Records a failure, and makes it a RaylmError if a restart would only repeat it. After any error, Tune replaces
+    the actor, whose GPU may be in a bad state."""
+    try:
+        with record_failure(RunDir(run_dir)):
+            yield
+    except Exception as error:
+        if isinstance(error, RaylmError) or not find_non_retryable_error([error]):
+            raise
+        raise TrainingError(type(error).__name__, str(error)) from error
 
 
 def _read_where_it_resumes(run: RunDir) -> Trial:
@@ -214,9 +225,7 @@ class RunningTrial:
                 if not report.is_last:
                     return True
         result = self._training.result()
-        if result.stopped == _SCHEDULER:
-            trial.state = "stopped"
-        elif result.stopped != REQUESTED:
+        if result.stopped != REQUESTED:
             if not trial.reports:
                 raise TrainingError(f"step {result.steps}", f"the trial ended before it reported {metric}.")
             trial.state = "finished"
@@ -224,35 +233,34 @@ class RunningTrial:
         return False
 
     def stop(self) -> None:
-        """Stops training at its report, or else after its current step, and ends the supervisor."""
-        with self._stack:
-            if not self._training.done():
-                stop_file = self._job.run_dir.path / STOP_FILE
-                stop_file.touch()
-                while self._continue():
-                    pass
-                wait([self._training])
-                stop_file.unlink(missing_ok=True)
+        """Ends the run at its report, and returns once its checkpoints are complete. Re-raises its errors."""
+        if self._continue("the scheduler stopped it"):  # new workers have gone back to an earlier checkpoint
+            raise ConnectionError("its workers were lost while it was stopping")
+        self._training.result()
 
-    def _continue(self) -> ScoreReport | None:
+    def close(self) -> None:
+        """Ends the supervisor. A run that's still waiting at a report saves first, so that it can resume."""
+        with self._stack:
+            while not self._training.done():
+                self._continue(REQUESTED)
+
+    def _continue(self, stop_reason: str | None = None) -> ScoreReport | None:
         """Answers the waiting report, and returns the next one. None if the run has ended."""
-        decision = self._decide(self._report) if self._report else None
+        decision = self._decide(self._report, stop_reason) if self._report else None
         while True:
             has_ended = self._training.done()
             self._report = self._supervisor.wait_for_report(decision)
             if self._report or has_ended:
                 return self._report
 
-    def _decide(self, report: ScoreReport) -> Decision:
-        stop_step = self._trial.stop_step
+    def _decide(self, report: ScoreReport, stop_reason: str | None) -> Decision:
         if not math.isfinite(report.value):
             return Decision(report.id, saves=False, stop_reason="it has diverged")
-        if report.is_last or (stop_step is not None and report.step >= stop_step):
-            reason = None if report.is_last else _SCHEDULER
-            return Decision(report.id, self._should_keep(report.step, is_last=True), reason)
-        if (self._job.run_dir.path / STOP_FILE).exists():
+        if report.is_last:
+            return Decision(report.id, self._should_keep(report.step, is_last=True))
+        if stop_reason == REQUESTED or (self._job.run_dir.path / STOP_FILE).exists():
             return Decision(report.id, saves=True, stop_reason=REQUESTED)
-        return Decision(report.id, self._should_keep(report.step, is_last=False))
+        return Decision(report.id, self._should_keep(report.step, is_last=bool(stop_reason)), stop_reason)
 
     def _should_keep(self, step: int, *, is_last: bool) -> bool:
         """Returns whether a reported step needs a checkpoint: if it would win the sweep, should the unfinished trials

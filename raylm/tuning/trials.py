@@ -70,7 +70,6 @@ class Trial:
         state: `stopped` means stopped by the scheduler.
         reason: Why it failed or ended early.
         has_diverged: Whether it failed with a NaN or infinite loss.
-        stop_step: The step at which the scheduler has told it to stop.
         start_rate: The learning rate that it would have without a search.
         has_comparable_loss: Whether its validation loss measures the same as the other trials'.
         fingerprint: Digests of the sweep's inputs, such as its training and validation rows.
@@ -84,7 +83,6 @@ class Trial:
     reason: str = ""
     reports: list[TrialReport] = field(default_factory=list)
     has_diverged: bool = False
-    stop_step: int | None = None
     start_rate: float | None = None
     has_comparable_loss: bool = False
     fingerprint: dict[str, str] = field(default_factory=dict)

@@ -137,7 +137,7 @@ def test_a_trial_restarts_and_reports_each_step_once(config: TrainConfig, tmp_pa
         while running.advance():
             pass
     finally:
-        running.stop()
+        running.close()
     assert count_restarts(configs.trial_dir(0)) == 1
     assert (trial.state, [report.step for report in trial.reports]) == ("finished", [2, 4, 5])
 

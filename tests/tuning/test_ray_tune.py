@@ -10,6 +10,7 @@ from ray import tune
 from ray.tune.schedulers import FIFOScheduler
 from ray.tune.search import Searcher
 
+from raylm.runs.control import STOP_FILE
 from raylm.trainer.job import Resources
 from raylm.tuning.ray_tune import ResumingSearcher, run_on_tune
 from raylm.tuning.recorder import TrialRecorder
@@ -75,12 +76,23 @@ def test_a_scheduler_sees_each_report_once_and_decides_only_on_new_ones(tmp_path
     resumed = make_tune_trial(0)
     restarted = make_tune_trial(1)
     restarted.update_last_result({"step": 1, "training_iteration": 1})
-    for trial, stop_step in ((resumed, None), (restarted, 2)):
-        stored = Trial(0, {})
-        results = [{"step": 1}, {"step": 2, "trial": stored}, {"step": 3, "trial": stored}]
-        assert {scheduler.on_trial_result(None, trial, result) for result in results} == {"CONTINUE"}
-        assert stored.stop_step == stop_step
+    replayed = {"step": 1}
+    new = {"step": 2, "trial": Trial(0, {})}
+    assert [scheduler.on_trial_result(None, resumed, result) for result in (replayed, new)] == ["CONTINUE"] * 2
+    assert [scheduler.on_trial_result(None, restarted, result) for result in (replayed, new)] == ["CONTINUE", "STOP"]
     assert seen == [("0", 1), ("1", 2)]
+
+
+def test_a_paused_trial_is_asked_for_a_checkpoint(tmp_path: Path) -> None:
+    class PauseAll(FIFOScheduler):
+        def on_trial_result(self, tune_controller: object, trial: object, result: dict[str, Any]) -> str:
+            return self.PAUSE
+
+    recorder = make_recorder(make_trial_configs(tmp_path, scheduler=PauseAll()))
+    recorder.add_trial(0, {})
+    scheduler = hand_over(recorder).tune_config.scheduler
+    assert scheduler.on_trial_result(None, make_tune_trial(0), {"step": 1, "trial": Trial(0, {})}) == "PAUSE"
+    assert (tmp_path / "trials/0000" / STOP_FILE).exists()
 
 
 @pytest.mark.parametrize(

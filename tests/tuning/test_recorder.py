@@ -173,6 +173,19 @@ def test_a_trial_that_ends_without_a_new_report_can_be_resumed(tmp_path: Path) -
     assert read_trials(tmp_path)[0].state == "unfinished"
 
 
+@pytest.mark.parametrize(("done", "state"), [(True, "stopped"), (False, "unfinished")], ids=["stop", "pause"])
+def test_a_stopped_trial_only_ends_once_tune_has_saved_it(done: bool, state: str, tmp_path: Path) -> None:
+    recorder = make_recorder(make_trial_configs(tmp_path))
+    recorder.add_trial(0, {})
+    trial = start(recorder, 0)
+    result = {"trial": Trial(0, {}), "step": 1, "training_iteration": 1, "is_training": True, "done": done}
+    recorder.on_trial_result(0, [trial], trial, result)
+    trial.update_last_result(result)
+    assert (result.get("should_checkpoint", False), read_trials(tmp_path)[0].state) == (done, "unfinished")
+    recorder.on_trial_save(0, [trial], trial)
+    assert read_trials(tmp_path)[0].state == state
+
+
 def test_trials_are_asked_to_stop_only_once_the_budget_is_spent(tmp_path: Path) -> None:
     recorder = make_recorder(make_trial_configs(tmp_path, budget={"tokens": 16}))
     for number in (0, 1):

@@ -4,7 +4,6 @@ import os
 import shutil
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, chdir, nullcontext
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -19,6 +18,7 @@ from raylm.runs.events import Phase, read_events
 from raylm.runs.metrics import read_metrics
 from raylm.runs.run_dir import RunDir
 from raylm.trainer.job import Resources
+from raylm.trainer.supervisor import Decision
 from raylm.training.callbacks import Callback, Run, StepResult
 from raylm.training.launch.failures import find_non_retryable_error, is_storage_fault
 from raylm.training.planning.hardware import Machines
@@ -54,7 +54,7 @@ def start(sweep: dict[str, Any], tmp_path: Path) -> Iterator[Start]:
             Resources(threads=1),
             Machines(host_bytes=2**34, use_gpu=False),
         )
-        stack.callback(running.stop)
+        stack.callback(running.close)
         return running
 
     with ExitStack() as stack:
@@ -65,7 +65,7 @@ def test_a_trial_stops_at_its_report_and_resumes_even_if_the_report_was_lost(sta
     run_dir = tmp_path / "sweep/trials/0000"
     first = start(Trial(0, {}), {"mode": "max"})
     first.advance()
-    first.stop()
+    first.close()
     assert read_losses(run_dir)[-1][:2] == (2, "eval/loss")
 
     trial = Trial(0, {})
@@ -117,7 +117,7 @@ def test_a_trial_without_a_finite_metric_fails(
     running = start(Trial(0, {RATE: rate}), overrides)
     with pytest.raises(kind) as caught:
         running.advance()
-    running.stop()
+    running.close()
     assert type(caught.value) is kind
     assert kind is TrainingError or not list_saved_steps(tmp_path / "sweep/trials/0000")
 
@@ -308,14 +308,16 @@ def test_a_trial_that_was_killed_before_its_save_measures_that_score_again(actor
     assert (first["step"], last["done"]) == (2, True)
 
 
-def test_a_failed_save_at_a_pause_only_costs_the_steps_since_the_last_one(
+def test_a_failed_save_at_a_stop_is_a_storage_fault_and_its_report_is_made_again(
     actor: SweepTrial, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     write_trial(tmp_path / "sweep", Trial(0, {}))
     write_trial(tmp_path / "sweep", actor.train()["trial"])
     with monkeypatch.context() as patch:
         patch.setattr(CheckpointWriter, "_complete", mock.Mock(side_effect=OSError("No space left on device")))
-        actor.save_checkpoint("unused")
+        with pytest.raises(CheckpointWriteError):
+            actor.save_checkpoint("unused")
+    actor.cleanup()
     results = [actor.train() for _ in range(2)]
     assert [(one["step"], one["training_iteration"], one["done"]) for one in results] == [(2, 1, False), (4, 2, True)]
     assert results[-1]["trial"].state == "finished"
@@ -334,11 +336,20 @@ def test_a_trial_that_the_scheduler_stops_ends_after_its_save(
 ) -> None:
     write_trial(tmp_path / "sweep", Trial(0, {}))
     write_trial(tmp_path / "sweep", Trial(1, {}, "finished", reports=make_reports([rival_loss])))
-    write_trial(tmp_path / "sweep", replace(actor.train()["trial"], stop_step=2))
-    result = actor.train()
-    run = RunDir(Path(result["run_dir"]))
-    assert (result["step"], result["done"], result["trial"].state) == (2, True, "stopped")
+    run = RunDir(Path(actor.train()["run_dir"]))
+    actor.save_checkpoint("unused")
     assert (run.is_open, list_saved_steps(run.path), read_losses(run.path)[-1][0]) == (False, saved, 2)
+
+
+def test_a_stop_fails_if_new_workers_report_instead(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The stored reports would have no weights. A run that never hears of its stop stands for the new workers."""
+    running = start(Trial(0, {}), {})
+    running.advance()
+    with monkeypatch.context() as patch:
+        patch.setattr(running, "_decide", lambda report, reason: Decision(report.id, saves=False))
+        with pytest.raises(ConnectionError, match="workers were lost") as caught:
+            running.stop()
+    assert not find_non_retryable_error([caught.value])
 
 
 def test_a_paused_trial_saves_even_if_it_is_losing_and_frees_its_run(actor: SweepTrial, tmp_path: Path) -> None:
@@ -346,6 +357,7 @@ def test_a_paused_trial_saves_even_if_it_is_losing_and_frees_its_run(actor: Swee
     write_trial(tmp_path / "sweep", Trial(0, {}))
     run = RunDir(Path(actor.train()["run_dir"]))
     assert run.is_open
+    (run.path / STOP_FILE).touch()
     actor.save_checkpoint("unused")
     assert (run.is_open, run.read_saved_step()) == (False, 2)
 
