@@ -86,25 +86,46 @@ class Request(Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class ScoreReport:
-    """A trial's score for its sweep.
+class TrialReport:
+    """A trial's score for its sweep, which stores it in trial.json and fills in `tokens` and `time_this_iter_s`.
 
     Attributes:
         value: The sweep's metric.
         progress: Percent of the trial's steps.
+        tokens: Tokens trained on so far, estimated from the average step.
+        time_this_iter_s: Seconds since the previous report. Tune adds them up to `time_total_s`.
         step_s: Median seconds per training step so far.
         optimizer_bytes: Size of the optimizer's state, counted once however many ranks share or copy it.
+        tie_break: See `CheckpointMeta`.
+    """
+
+    step: int
+    value: float
+    progress: float = 0.0
+    tokens: int = 0
+    time_this_iter_s: float = 0.0
+    metrics: dict[str, float] = field(default_factory=dict)
+    step_s: float | None = None
+    optimizer_bytes: int | None = None
+    tie_break: float = 0.0
+
+    def to_result(self, metric: str) -> dict[str, float | str]:
+        """Returns the report as a sweep's searchers, schedulers and tables see it."""
+        position = {"step": self.step, "progress": self.progress, "tokens": self.tokens}
+        return {**self.metrics, metric: self.value, **position, "time_this_iter_s": self.time_this_iter_s}
+
+
+@dataclass(frozen=True, slots=True)
+class ScoreReport:
+    """A report at which a trial's ranks wait for a `Decision`.
+
+    Attributes:
         after_step: The reports up to this step still count. Any later ones came from workers that were lost.
         is_last: Whether the run ends here.
         id: Tells the report from another one for the same step, after a restart.
     """
 
-    step: int
-    value: float
-    progress: float
-    metrics: dict[str, float]
-    step_s: float | None = None
-    optimizer_bytes: int | None = None
+    score: TrialReport
     after_step: int = 0
     is_last: bool = False
     id: str = field(default_factory=lambda: secrets.token_hex(8))

@@ -30,7 +30,7 @@ from raylm.tuning.resources import TRIAL_ACTOR_BYTES, find_driver_node, trains_i
 from raylm.tuning.results import TUNE_FOLDER
 from raylm.tuning.search import build_searcher
 from raylm.tuning.space import Settings, read_suggestion
-from raylm.tuning.trainable import SweepTrial
+from raylm.tuning.trainable import RunningTrial, SweepTrial
 from raylm.tuning.trial_configs import TrialConfigs
 from raylm.tuning.trials import TuneResult
 from raylm.tuning.tune_objects import build_scheduler
@@ -61,9 +61,8 @@ def run_on_tune(
     logging.getLogger("ray.tune.tune").setLevel(choose_log_level(logging.CRITICAL))  # it lists failed trials again
     # An actor only finds the working copy if it has the driver's cache folder.
     variables = {name: os.environ.get(name) for name in CACHE_VARIABLES if configs.dir.uri}
-    trainable = tune.with_parameters(
-        SweepTrial, configs=configs, data=data, resources=resources, machines=machines, variables=variables
-    )
+    start_trial = partial(RunningTrial, configs=configs, data=data, resources=resources, machines=machines)
+    trainable = tune.with_parameters(SweepTrial, configs=configs, start_trial=start_trial, variables=variables)
     with set_default_variables(_TUNE_ENVIRONMENT):
         tuner = tune.Tuner(
             tune.with_resources(trainable, partial(request_resources, configs, resources)),

@@ -12,9 +12,10 @@ from raylm.reports.pages.render import render, write_report
 from raylm.runs.run_dir import CONFIG_FILE, MARKER
 from raylm.storage.locks import is_locked
 from raylm.storage.urls import hide_secrets
+from raylm.trainer.supervisor import TrialReport
 from raylm.tuning.ranking import Ranking, label_settings
 from raylm.tuning.space import OPTIMIZER_KEY, read_positive_number
-from raylm.tuning.trials import Trial, TrialReport, describe_states, locate_trial, rank_trials
+from raylm.tuning.trials import Trial, describe_states, locate_trial, rank_trials
 
 _MAX_CURVES = 10
 """The charts have this many colors."""

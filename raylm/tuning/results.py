@@ -27,6 +27,7 @@ from raylm.storage.filesystem import get_scheme
 from raylm.storage.remote_path import delete_path, parse_path, to_location
 from raylm.storage.retries import check_before_writes
 from raylm.storage.urls import hide_secrets
+from raylm.trainer.supervisor import TrialReport
 from raylm.training.launch.export_task import run_export
 from raylm.training.resolve import make_inputs_absolute
 from raylm.tuning.ranking import Ranking, build_ranking
@@ -34,7 +35,7 @@ from raylm.tuning.report import write_sweep_report
 from raylm.tuning.space import find_base_rate, read_positive_number
 from raylm.tuning.sweep_dir import SweepDir
 from raylm.tuning.trial_configs import TrialConfigs
-from raylm.tuning.trials import Trial, TrialReport, describe_states, find_best, rank_trials
+from raylm.tuning.trials import Trial, describe_states, find_best, rank_trials
 from raylm.utils.display import ReadableResult, shorten_paths
 from raylm.utils.formatting import align_columns, format_labeled, quote_argument
 

@@ -11,7 +11,7 @@ ends the run at its report. A function trainable would get no such time to write
 import math
 import os
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
@@ -23,7 +23,7 @@ from raylm.cluster.connection import WORKER_ENVIRONMENT, quiet_ray
 from raylm.console.worker_log import set_up_worker_logging
 from raylm.errors import ClusterError, DivergenceError, RaylmError, TrainingError
 from raylm.runs.attempts import read_attempts
-from raylm.runs.checkpoints.layout import compute_tie_break, find_newest_step
+from raylm.runs.checkpoints.layout import find_newest_step
 from raylm.runs.control import REQUESTED, STOP_FILE
 from raylm.runs.run_dir import MARKER, RunDir
 from raylm.runs.storage import keep_history_stored
@@ -43,7 +43,7 @@ from raylm.tuning.resources import trains_in_actor
 from raylm.tuning.space import Settings
 from raylm.tuning.supervisor import TrialSupervisor
 from raylm.tuning.trial_configs import TrialConfigs
-from raylm.tuning.trials import Trial, TrialReport, rank_trials, read_trial, read_trials
+from raylm.tuning.trials import Trial, rank_trials, read_trial, read_trials
 from raylm.user_code.imports import forget_imported_files
 
 _LOCK_TIMEOUT_S = 600.0
@@ -59,9 +59,7 @@ class SweepTrial(Trainable):
         self,
         config: Settings,
         configs: TrialConfigs,
-        data: SweepData,
-        resources: Resources,
-        machines: Machines,
+        start_trial: Callable[[Trial], "RunningTrial"],
         variables: Mapping[str, str | None],
     ) -> None:
         """Prepares the actor's process. `variables` are for its environment, where None removes one."""
@@ -76,9 +74,7 @@ class SweepTrial(Trainable):
         with suppress(OSError):  # the folder can be missing on this node only if the sweep has no relative paths
             os.chdir(configs.working_dir)
         self._configs = configs
-        self._data = data
-        self._resources = resources
-        self._machines = machines
+        self._start_trial = start_trial
         self._trial: Trial | None = None
         self._running: RunningTrial | None = None
         self._num_sent = 0
@@ -111,9 +107,7 @@ class SweepTrial(Trainable):
             return False
         try:
             with _classify_errors(run_dir):
-                self._running = self._running or RunningTrial(
-                    trial, self._configs, self._data, self._resources, self._machines
-                )
+                self._running = self._running or self._start_trial(trial)
                 return self._running.advance()
         except ClusterError:
             if (run_dir / STOP_FILE).exists():
@@ -217,11 +211,13 @@ class RunningTrial:
         metric = self._configs.metric
         started = time.monotonic()
         while report := self._continue():
-            if not math.isfinite(report.value):
-                raise DivergenceError(f"step {report.step}", f"{metric} is {report.value}.")
+            score = report.score
+            if not math.isfinite(score.value):
+                raise DivergenceError(f"step {score.step}", f"{metric} is {score.value}.")
             trial.drop_reports_after(report.after_step)
-            if report.step > trial.last.step:
-                trial.reports.append(self._convert(report, time.monotonic() - started))
+            if score.step > trial.last.step:
+                tokens = round(score.step * self._data.tokens_per_step)
+                trial.reports.append(replace(score, tokens=tokens, time_this_iter_s=time.monotonic() - started))
                 if not report.is_last:
                     return True
         result = self._training.result()
@@ -254,13 +250,13 @@ class RunningTrial:
                 return self._report
 
     def _decide(self, report: ScoreReport, stop_reason: str | None) -> Decision:
-        if not math.isfinite(report.value):
+        if not math.isfinite(report.score.value):
             return Decision(report.id, saves=False, stop_reason="it has diverged")
         if report.is_last:
-            return Decision(report.id, self._should_keep(report.step, is_last=True))
+            return Decision(report.id, self._should_keep(report.score.step, is_last=True))
         if stop_reason == REQUESTED or (self._job.run_dir.path / STOP_FILE).exists():
             return Decision(report.id, saves=True, stop_reason=REQUESTED)
-        return Decision(report.id, self._should_keep(report.step, is_last=bool(stop_reason)), stop_reason)
+        return Decision(report.id, self._should_keep(report.score.step, is_last=bool(stop_reason)), stop_reason)
 
     def _should_keep(self, step: int, *, is_last: bool) -> bool:
         """Returns whether a reported step needs a checkpoint: if it would win the sweep, should the unfinished trials
@@ -276,16 +272,3 @@ class RunningTrial:
             return False
         rivals = [other for other in read_trials(self._configs.dir.path).values() if other.has_result]
         return rank_trials([trial, *rivals], metric, sweep.mode)[0] is trial
-
-    def _convert(self, report: ScoreReport, seconds: float) -> TrialReport:
-        return TrialReport(
-            report.step,
-            report.value,
-            report.progress,
-            tokens=round(report.step * self._data.tokens_per_step),
-            time_this_iter_s=seconds,
-            metrics={name: number for name, number in report.metrics.items() if math.isfinite(number)},
-            step_s=report.step_s,
-            optimizer_bytes=report.optimizer_bytes,
-            tie_break=compute_tie_break(report.metrics),
-        )

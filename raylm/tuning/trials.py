@@ -21,6 +21,7 @@ from raylm.runs.run_dir import CONFIG_FILE, MARKER
 from raylm.storage.files import write_atomically
 from raylm.stored.changes import FORMAT
 from raylm.stored.reader import Stored, check_format
+from raylm.trainer.supervisor import TrialReport
 from raylm.tuning.space import Settings, read_positive_number
 from raylm.utils.formatting import quote_argument
 from raylm.version import __version__
@@ -30,36 +31,6 @@ TRIAL_FILE = "trial.json"
 TrialState = Literal["unfinished", "finished", "stopped", "failed"]
 TuneResult = dict[str, float | str]
 _SIGNS = {"min": 1, "max": -1}
-
-
-@dataclass(frozen=True, slots=True)
-class TrialReport:
-    """A trial's `ScoreReport`, as the sweep stores it.
-
-    Attributes:
-        value: The sweep's metric.
-        progress: Percent of the trial's steps.
-        tokens: Tokens trained on so far, estimated from the average step.
-        time_this_iter_s: Seconds since the previous report. Tune adds them up to `time_total_s`.
-        step_s: Median seconds per training step so far.
-        optimizer_bytes: See `ScoreReport`.
-        tie_break: See `CheckpointMeta`.
-    """
-
-    step: int
-    value: float
-    progress: float = 0.0
-    tokens: int = 0
-    time_this_iter_s: float = 0.0
-    metrics: dict[str, float] = field(default_factory=dict)
-    step_s: float | None = None
-    optimizer_bytes: int | None = None
-    tie_break: float = 0.0
-
-    def to_result(self, metric: str) -> TuneResult:
-        """Returns the report as Tune's searchers, schedulers and tables see it."""
-        position = {"step": self.step, "progress": self.progress, "tokens": self.tokens}
-        return {**self.metrics, metric: self.value, **position, "time_this_iter_s": self.time_this_iter_s}
 
 
 @dataclass(slots=True)

@@ -13,12 +13,13 @@ from raylm.runs.checkpoints.layout import CheckpointMeta
 from raylm.runs.checkpoints.state import TensorRange
 from raylm.runs.checkpoints.writer import CheckpointWriter
 from raylm.runs.metrics import read_metrics
+from raylm.trainer.supervisor import TrialReport
 from raylm.tuning.ray_tune import ResumingSearcher
 from raylm.tuning.recorder import TrialRecorder
 from raylm.tuning.space import Settings
 from raylm.tuning.sweep_dir import SweepDir
 from raylm.tuning.trial_configs import TrialConfigs
-from raylm.tuning.trials import Trial, TrialReport, write_trial
+from raylm.tuning.trials import Trial, write_trial
 
 RATE = "optimizer.learning_rate"
 SIGNS = {"min": 1, "max": -1}

@@ -28,13 +28,14 @@ from raylm.runs.metrics import read_metrics
 from raylm.runs.resolve import resolve_model
 from raylm.storage.urls import hide_secrets
 from raylm.trainer.job import Resources
+from raylm.trainer.supervisor import TrialReport
 from raylm.training.planning.hardware import Machines
 from raylm.tuning.datasets import SweepData
 from raylm.tuning.results import SweepResult, finish_sweep
 from raylm.tuning.sweep_dir import SweepDir
 from raylm.tuning.trainable import RunningTrial
 from raylm.tuning.trial_configs import TrialConfigs
-from raylm.tuning.trials import Trial, TrialReport, read_trials, write_trial
+from raylm.tuning.trials import Trial, read_trials, write_trial
 from raylm.utils.formatting import align_columns, unwrap_labeled
 from tests.reports.pages.parsing import NASTY, Page
 from tests.support.conversations import WriteDataset

@@ -6,11 +6,11 @@ from pathlib import Path
 import pytest
 
 from raylm.runs.run_dir import RunDir
-from raylm.trainer.supervisor import Decision, ScoreReport
+from raylm.trainer.supervisor import Decision, ScoreReport, TrialReport
 from raylm.tuning.supervisor import TrialSupervisor
 
-FIRST = ScoreReport(2, 1.5, 50.0, {})
-SECOND = ScoreReport(4, 1.0, 75.0, {})
+FIRST = ScoreReport(TrialReport(2, 1.5))
+SECOND = ScoreReport(TrialReport(4, 1.0))
 SAVE_FIRST = Decision(FIRST.id, saves=True)
 
 

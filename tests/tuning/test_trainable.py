@@ -18,13 +18,13 @@ from raylm.runs.events import Phase, read_events
 from raylm.runs.metrics import read_metrics
 from raylm.runs.run_dir import RunDir
 from raylm.trainer.job import Resources
-from raylm.trainer.supervisor import Decision
+from raylm.trainer.supervisor import Decision, TrialReport
 from raylm.training.callbacks import Callback, Run, StepResult
 from raylm.training.launch.failures import find_non_retryable_error, is_storage_fault
 from raylm.training.planning.hardware import Machines
 from raylm.tuning.datasets import SweepData
 from raylm.tuning.trainable import RunningTrial, SweepTrial
-from raylm.tuning.trials import Trial, TrialReport, TrialState, read_trial, write_trial
+from raylm.tuning.trials import Trial, TrialState, read_trial, write_trial
 from tests.support.waiting import wait_until
 from tests.trainer.support import list_saved_steps
 from tests.tuning.support import RATE, load_sweep, make_reports, read_losses, write_checkpoints
@@ -270,7 +270,8 @@ def actor(sweep: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
         trial_name = "0000"
 
         def setup(self, config: dict[str, Any]) -> None:
-            super().setup(config, configs, data, Resources(threads=1), Machines(host_bytes=0, use_gpu=False), {})
+            rest = (configs, data, Resources(threads=1), Machines(host_bytes=0, use_gpu=False))
+            super().setup(config, configs, lambda trial: RunningTrial(trial, *rest), {})
 
     monkeypatch.setattr("ray.tune.trainable.trainable.DEFAULT_STORAGE_PATH", str(tmp_path / "ray"))
     for name in ("quiet_ray", "set_up_worker_logging"):  # they would change the logging of later tests

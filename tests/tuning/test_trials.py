@@ -5,7 +5,8 @@ from pathlib import Path
 import pytest
 
 from raylm.errors import RunDirError
-from raylm.tuning.trials import Trial, TrialReport, find_best, rank_trials, read_trials, write_trial
+from raylm.trainer.supervisor import TrialReport
+from raylm.tuning.trials import Trial, find_best, rank_trials, read_trials, write_trial
 from tests.tuning.support import RATE, make_reports
 
 

@@ -1,16 +1,17 @@
 """What a sweep's trial does differently: it reports its scores, and the sweep decides which ones get a checkpoint."""
 
+import math
 import statistics
 from collections.abc import Mapping
 
 from raylm.config.metrics import is_batch_metric
-from raylm.runs.checkpoints.layout import read_meta
+from raylm.runs.checkpoints.layout import compute_tie_break, read_meta
 from raylm.runs.checkpoints.state import EMA
 from raylm.runs.control import REQUESTED
 from raylm.runs.metrics import select_numbers
 from raylm.trainer.callbacks.base import Callback, Run, StepResult
 from raylm.trainer.callbacks.checkpoints import Checkpoints, compute_score
-from raylm.trainer.supervisor import Decision, ScoreReport, Supervisor
+from raylm.trainer.supervisor import Decision, ScoreReport, Supervisor, TrialReport
 
 
 class TrialReports(Callback):
@@ -57,16 +58,17 @@ class TrialReports(Callback):
         optimizer_bytes = _count_optimizer_bytes(run)
         report = None
         if value is not None:
-            report = ScoreReport(
+            numbers = select_numbers({**metrics, "step": run.step})
+            score = TrialReport(
                 run.step,
                 value,
                 progress=100.0 if run.step >= run.num_steps else 100 * run.step / max(run.job.num_steps, run.step + 1),
-                metrics=select_numbers({**metrics, "step": run.step}),
+                metrics={name: number for name, number in numbers.items() if math.isfinite(number)},
                 step_s=statistics.median(self._step_times) if self._step_times else None,
                 optimizer_bytes=optimizer_bytes,
-                after_step=self._reported_step,
-                is_last=_has_ended_for_good(run),
+                tie_break=compute_tie_break(numbers),
             )
+            report = ScoreReport(score, after_step=self._reported_step, is_last=_has_ended_for_good(run))
         self._reported_step = run.step
         decision = None
         while decision is None:

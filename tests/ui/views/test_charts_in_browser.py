@@ -10,9 +10,10 @@ from playwright.sync_api import Page, expect
 import raylm
 from raylm.reports.pages.charts import MAX_POINTS
 from raylm.reports.run_report import write_run_report
+from raylm.trainer.supervisor import TrialReport
 from raylm.tuning.ranking import build_ranking
 from raylm.tuning.report import write_sweep_report
-from raylm.tuning.trials import Trial, TrialReport, locate_trial, write_trial
+from raylm.tuning.trials import Trial, locate_trial, write_trial
 from tests.support.history import write_metrics
 from tests.support.ports import free_port
 from tests.ui.browser import click_point, locate_point, open_page

@@ -20,7 +20,8 @@ from raylm.runs.events import (
 )
 from raylm.runs.run_dir import MARKER, RunDir
 from raylm.storage.locks import lock_file
-from raylm.tuning.trials import Trial, TrialReport, write_trial
+from raylm.trainer.supervisor import TrialReport
+from raylm.tuning.trials import Trial, write_trial
 from raylm.ui.app import create_app
 from tests.evaluation.support import store_duplicates
 from tests.reports.pages.parsing import NASTY, Page
