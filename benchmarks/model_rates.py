@@ -45,9 +45,10 @@ from raylm.errors import RaylmError
 from raylm.evaluation.results import RowResult
 from raylm.evaluation.statistics import METRICS, Estimate, compare_paired, estimate_metric
 from raylm.storage.locks import lock_file
+from raylm.trainer.supervisor import TrialReport
 from raylm.tuning.sweep_dir import SweepDir
 from raylm.tuning.trial_configs import TrialConfigs
-from raylm.tuning.trials import Trial, TrialReport
+from raylm.tuning.trials import Trial
 from raylm.tuning.walk import RateWalk
 
 OTHER_SEEDS = (1, 2)
