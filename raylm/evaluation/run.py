@@ -47,7 +47,7 @@ from raylm.reports.answers import TaskAnswers
 from raylm.runs.outputs import stage_output
 from raylm.runs.resolve import resolve_models
 from raylm.storage.filesystem import as_data_error, format_path
-from raylm.storage.remote_path import AnyPath, make_folder, parse_path, to_location
+from raylm.storage.remote_path import AnyPath, parse_path, to_location
 from raylm.utils.display import ReadableResult, shorten_paths
 from raylm.utils.formatting import escape_controls
 
@@ -147,7 +147,7 @@ def run_evaluation(explicit: EvaluateConfig) -> EvaluationResult:
     candidates = plan_candidates(config, explicit, candidates, jobs)
     judge = Judge(config, jobs) if config.judge else None
     with as_data_error(config.output, "written"):
-        make_folder(output)
+        output.mkdir(parents=True, exist_ok=True)
 
     # Compute what isn't cached, one model at a time.
     num_cpus = max(count_local_cpus(config), count_local_cpus(config.judge or config))

@@ -3,7 +3,6 @@
 import gzip
 import io
 import json
-import os
 import tempfile
 from collections.abc import Iterable, Iterator
 from pathlib import Path
@@ -11,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from raylm.errors import DataError
 from raylm.storage.filesystem import BUFFER_BYTES, format_path, get_scheme
-from raylm.storage.remote_path import AnyPath, RemotePath, parse_path, to_location
+from raylm.storage.remote_path import AnyPath, RemotePath, move_file, parse_path, to_location
 from raylm.storage.streams import open_object
 from raylm.storage.urls import hide_secrets, to_local_path
 
@@ -54,9 +53,7 @@ def write_output(path: Path, rows: Iterable[dict[str, Any]]) -> None:
                 # JSON can contain half of a surrogate pair, UTF-8 cannot.
                 file.write(f"{json.dumps(row, ensure_ascii=False)}\n".encode(errors="replace"))
             file.close()
-        with partial.open("rb") as written:
-            os.fsync(written.fileno())
-        partial.replace(path)
+        move_file(partial, path)
     except OSError as error:
         raise DataError(str(path), f"cannot be written: {error.strerror or error}.", "Free up disk space.") from None
     finally:

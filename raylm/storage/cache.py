@@ -15,7 +15,7 @@ from raylm.cluster.ray_jobs import exclude_from_uploads
 from raylm.errors import DataError
 from raylm.storage.files import get_user_cache
 from raylm.storage.filesystem import as_os_error, format_path, get_scheme, join_url
-from raylm.storage.remote_path import AnyPath, delete_path, list_names, make_folder, parse_path, write_file
+from raylm.storage.remote_path import AnyPath, delete_path, list_names, parse_path, write_file
 
 logger = logging.getLogger(__name__)
 
@@ -46,7 +46,7 @@ class Cache:
         try:
             with as_os_error():
                 folder = self._open()
-                make_folder(folder)
+                folder.mkdir(parents=True, exist_ok=True)
                 if isinstance(folder, Path):
                     exclude_from_uploads(folder)
                 elif not folder.is_dir():  # in object storage, only a write shows that the bucket is usable
@@ -85,7 +85,7 @@ class Cache:
         stored = content + _compute_checksum(name, content)
         with as_os_error():
             folder = self._open()
-            make_folder(folder)
+            folder.mkdir(parents=True, exist_ok=True)
             write_file(folder / name, stored)
 
     def _open(self) -> AnyPath:

@@ -58,6 +58,15 @@ def is_lfs_pointer(start: bytes) -> bool:
     return start.startswith(LFS_START)
 
 
+def flush_to_disk(path: Path) -> None:
+    """Makes a file's content, or a folder's list of names, survive a power loss."""
+    descriptor = os.open(path, os.O_RDONLY)
+    try:
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)
+
+
 def write_atomically(path: Path, data: str | bytes) -> None:
     """Writes a temporary file and renames it, so that other processes read either the old or the complete new content.
 

@@ -53,16 +53,21 @@ def format_path(path: str) -> str:
     return str(make_job_paths_relative(path))
 
 
+def resolve_location(location: str) -> str:
+    """Returns a path as an absolute one without links, even if it doesn't exist. A URL is returned unchanged."""
+    return location if get_scheme(location) else str(Path(location).expanduser().resolve())
+
+
 def check_url(path: str) -> None:
-    """Raises DataError if a URL contains a password, or was written by raylm without its query."""
+    """Raises StorageError if a URL contains a password, or was written by raylm without its query."""
     if has_hidden_part(path):
-        raise DataError(
+        raise StorageError(
             format_path(path),
             "has no query string: raylm strips it from saved URLs because it may contain a signature.",
             "Set the full URL again, for example data='https://host/file.jsonl?signature=…'.",
         )
     if ":" in split_url(path)[0].rpartition("@")[0]:
-        raise DataError(
+        raise StorageError(
             format_path(path),
             "contains a password, which would appear in logs and run directories.",
             "Remove it: credentials come from the environment (docs/data.md).",
@@ -106,7 +111,7 @@ def resolve_filesystem(path: str, *, is_slow: bool = False) -> "tuple[FileSystem
         is_slow: Whether a response may take minutes.
 
     Raises:
-        DataError: The URL contains a password or was saved without its query, or Arrow can't open the file system.
+        StorageError: The URL fails `check_url`, or Arrow can't open the file system.
     """
     check_url(path)
     bucket, key, options = split_url(path)
@@ -118,7 +123,7 @@ def resolve_filesystem(path: str, *, is_slow: bool = False) -> "tuple[FileSystem
         system, root = _connect(url, is_slow, (os.getpid(), environment, time.monotonic() // _REUSE_S))
     except (OSError, ValueError, NotImplementedError) as error:  # the last: missing in this build of Arrow
         problem = describe_io_error(error).replace(url, format_path(url))
-        raise DataError(format_path(path), f"cannot be reached: {problem}.", "Check the URL.") from None
+        raise StorageError(format_path(path), f"cannot be reached: {problem}.", "Check the URL.") from None
     return system, f"{root.rstrip('/')}/{key}".rstrip("/")
 
 

@@ -28,7 +28,7 @@ from raylm.storage.hub_client import (
     resolve_revision,
     retry_request,
 )
-from raylm.storage.parquet_stream import ParquetStream
+from raylm.storage.parquet_stream import open_parquet
 from raylm.utils.formatting import format_command, format_gib
 
 if TYPE_CHECKING:
@@ -87,7 +87,7 @@ def find_hub_entry(url: str) -> "RepoFile":
 def open_hub_file(url: str) -> RawIOBase:
     """Opens a file for random access, unbuffered. Raises OSError, or DataError if it won't fit."""
     if _is_parquet(url) and not _is_cached(url):
-        return ParquetStream(url, find_hub_entry(url).size, _read_range)
+        return open_parquet(url, find_hub_entry(url).size, _read_range)
     _announce_download(_measure_missing([url]))
     return open(_fetch_file(url), "rb", buffering=0)
 

@@ -8,12 +8,10 @@ from bisect import bisect_right
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import lru_cache
-from io import SEEK_CUR, SEEK_END, SEEK_SET, BytesIO, RawIOBase
+from io import BytesIO
 from itertools import pairwise
-from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:
-    from _typeshed import WriteableBuffer
+from raylm.storage.range_reader import RangeReader
 
 ReadRange = Callable[[str, int, int], bytes]
 """Returns a URL's bytes from a start up to, but excluding, a stop."""
@@ -36,44 +34,23 @@ class _Layout:
     tail: bytes
 
 
-class ParquetStream(RawIOBase):
-    """A seekable Parquet file at a URL whose content never changes."""
+def open_parquet(url: str, size: int, read_range: ReadRange) -> RangeReader:
+    """Returns a seekable Parquet file at a URL whose content never changes."""
 
-    def __init__(self, url: str, size: int, read_range: ReadRange) -> None:
-        self._url = url
-        self._size = size
-        self._read_range = read_range
-        self._position = 0
+    def read_from_blocks(start: int, stop: int) -> bytes:
+        layout = _read_layout(read_range, url, size)
+        parts = []
+        while start < stop:
+            following = bisect_right(layout.borders, start)
+            offset = layout.borders[following - 1]
+            block = layout.tail
+            if following < len(layout.borders):
+                block = _read_block(read_range, url, offset, layout.borders[following])
+            parts.append(memoryview(block)[start - offset : stop - offset])
+            start += len(parts[-1])
+        return b"".join(parts)
 
-    def readable(self) -> bool:
-        return True
-
-    def seekable(self) -> bool:
-        return True
-
-    def seek(self, offset: int, whence: int = SEEK_SET) -> int:
-        origins = {SEEK_SET: 0, SEEK_CUR: self._position, SEEK_END: self._size}
-        self._position = max(0, origins[whence] + offset)
-        return self._position
-
-    def readinto(self, buffer: "WriteableBuffer") -> int:
-        target = memoryview(buffer)
-        num_bytes = 0
-        while num_bytes < len(target) and self._position < self._size:
-            part = self._read_rest_of_block()[: len(target) - num_bytes]
-            target[num_bytes : num_bytes + len(part)] = part
-            num_bytes += len(part)
-            self._position += len(part)
-        return num_bytes
-
-    def _read_rest_of_block(self) -> memoryview:
-        layout = _read_layout(self._read_range, self._url, self._size)
-        following = bisect_right(layout.borders, self._position)
-        start = layout.borders[following - 1]
-        block = layout.tail
-        if following < len(layout.borders):
-            block = _read_block(self._read_range, self._url, start, layout.borders[following])
-        return memoryview(block)[self._position - start :]
+    return RangeReader(read_from_blocks, size)
 
 
 @lru_cache(maxsize=16)

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 
 from raylm.errors import StorageError, join_names
-from raylm.storage.remote_path import delete_path, list_names, make_folder, parse_path, to_location
+from raylm.storage.remote_path import delete_path, list_names, parse_path, to_location
 from raylm.storage.retries import fail_fast
 
 _DRIVER_FILE = "driver"
@@ -16,7 +16,7 @@ _DRIVER_FILE = "driver"
 def open_probe(location: str) -> Iterator[str]:
     """Yields a temporary folder in `location` for `use_probe`, then deletes it with anything that a node left there."""
     probe = parse_path(location) / f".raylm-{uuid.uuid4().hex}"
-    make_folder(probe)
+    probe.mkdir(parents=True, exist_ok=True)
     (probe / _DRIVER_FILE).write_bytes(b"probe")  # reading an empty object wouldn't need its encryption key
     try:
         yield to_location(probe)

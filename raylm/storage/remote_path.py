@@ -22,8 +22,8 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, BinaryIO, Literal, TypeVar, cast
 
-from raylm.errors import DataError, StorageError
-from raylm.storage.files import write_atomically
+from raylm.errors import StorageError
+from raylm.storage.files import flush_to_disk, write_atomically
 from raylm.storage.filesystem import (
     ARROW_SCHEMES,
     BUFFER_BYTES,
@@ -36,11 +36,11 @@ from raylm.storage.filesystem import (
     resolve_filesystem,
     with_key,
 )
+from raylm.storage.range_reader import RangeReader
 from raylm.storage.retries import send, write_check
 from raylm.storage.urls import to_local_path
 
 if TYPE_CHECKING:
-    from _typeshed import WriteableBuffer
     from pyarrow import NativeFile
     from pyarrow.fs import FileInfo, FileSystem
 
@@ -71,10 +71,7 @@ class RemotePath:
             raise StorageError(
                 format_path(url), "is not in object storage.", f"Use a folder, or {', '.join(ARROW_SCHEMES)}."
             )
-        try:
-            return cls(with_key(url, get_object_key(url).rstrip("/")), *resolve_filesystem(url))
-        except DataError as error:
-            raise StorageError(error.where, error.problem, error.remedy) from None
+        return cls(with_key(url, get_object_key(url).rstrip("/")), *resolve_filesystem(url))
 
     def __reduce__(self) -> tuple[Callable[[str], "RemotePath"], tuple[str]]:
         return RemotePath.from_url, (self.url,)  # each node connects with its own endpoint and credentials
@@ -107,6 +104,13 @@ class RemotePath:
     def is_symlink(self) -> bool:
         """Returns False: object storage has no links."""
         return False
+
+    def resolve(self) -> "RemotePath":
+        """Returns this path, which is already absolute."""
+        return self
+
+    def mkdir(self, *, parents: bool, exist_ok: bool) -> None:
+        """Does nothing: a folder appears with its first file."""
 
     def glob(self, pattern: str) -> "list[RemotePath]":
         """Returns the entries of this folder whose names match a pattern."""
@@ -294,58 +298,32 @@ class RemotePath:
             raise StorageError(str(self), problem, "Check the URI, the credentials and the connection.") from cause
 
 
-class _Reader(io.RawIOBase):
+class _Reader(RangeReader):
     """An open object. After a failure, it's opened again and read from the same position."""
 
     def __init__(self, path: RemotePath, file: "NativeFile") -> None:
+        super().__init__(self._download, file.size())
         self._path = path
         self._file = file
         self._etag = _find_etag(file)
-        self._size: int = file.size()
-        self._position = 0
         self._has_failed = False
-
-    def readable(self) -> bool:
-        return True
-
-    def seekable(self) -> bool:
-        return True
-
-    def seek(self, offset: int, whence: int = io.SEEK_SET) -> int:
-        origins = {io.SEEK_SET: 0, io.SEEK_CUR: self._position, io.SEEK_END: self._size}
-        self._position = max(0, origins[whence] + offset)
-        return self._position
-
-    def read(self, size: int = -1) -> bytes:
-        count = self._size - self._position if size < 0 else min(size, self._size - self._position)
-        if count <= 0:
-            return b""
-        data = send(self._path.url, partial(self._download, count), self._path._request_info)
-        self._position += len(data)
-        return data
-
-    def readall(self) -> bytes:
-        return self.read()
-
-    def readinto(self, buffer: "WriteableBuffer") -> int:
-        target = memoryview(buffer).cast("B")
-        data = self.read(len(target))
-        target[: len(data)] = data
-        return len(data)
 
     def close(self) -> None:
         self._file.close()
         super().close()
 
-    def _download(self, count: int) -> bytes:
+    def _download(self, start: int, stop: int) -> bytes:
+        return send(self._path.url, partial(self._request_range, start, stop), self._path._request_info)
+
+    def _request_range(self, start: int, stop: int) -> bytes:
         if self._has_failed:
             self._file = self._path._request_file()
             if _find_etag(self._file) != self._etag:
                 raise OSError("it was replaced while it was being read")
         self._has_failed = True
-        if self._file.tell() != self._position:  # on Google Cloud, every seek is a request
-            self._file.seek(self._position)
-        data: bytes = self._file.read(count)
+        if self._file.tell() != start:  # on Google Cloud, every seek is a request
+            self._file.seek(start)
+        data: bytes = self._file.read(stop - start)
         self._has_failed = False
         return data
 
@@ -369,11 +347,16 @@ AnyPath = Path | RemotePath
 PathT = TypeVar("PathT", bound=AnyPath)
 
 
-def parse_path(location: str | Path) -> AnyPath:
-    """Returns a URL as a RemotePath, and anything else as an absolute local path."""
-    if get_scheme(str(location)):
-        return RemotePath.from_url(str(location))
-    return to_local_path(location).resolve()
+def parse_path(location: str | AnyPath) -> AnyPath:
+    """Returns a URL as a RemotePath, and anything else as an absolute local path without links."""
+    return parse_as_given(location).resolve()
+
+
+def parse_as_given(location: str | AnyPath) -> AnyPath:
+    """Like `parse_path`, but a local path stays relative and keeps its links."""
+    if isinstance(location, RemotePath):
+        return location
+    return RemotePath.from_url(str(location)) if get_scheme(str(location)) else to_local_path(location)
 
 
 def to_location(path: AnyPath) -> str:
@@ -403,12 +386,6 @@ def list_names(folder: AnyPath) -> list[str]:
         return []
 
 
-def make_folder(folder: AnyPath) -> None:
-    """Creates a folder and its parents. In object storage, a folder appears with its first file."""
-    if isinstance(folder, Path):
-        folder.mkdir(parents=True, exist_ok=True)
-
-
 def write_file(file: AnyPath, data: bytes) -> None:
     """Writes a file so that other processes read either its old or its complete new content."""
     if isinstance(file, RemotePath):
@@ -433,8 +410,7 @@ def move_file(source: AnyPath, target: AnyPath) -> None:
         source.replace(target)
     else:
         assert isinstance(target, Path)
-        with source.open("rb") as file:
-            os.fsync(file.fileno())
+        flush_to_disk(source)
         source.replace(target)
 
 

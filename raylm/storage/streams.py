@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, BinaryIO, cast
 
 from raylm.storage.filesystem import (
     BUFFER_BYTES,
+    COMPRESSIONS,
     CONNECT_S,
     WEB_SCHEMES,
     as_os_error,
@@ -35,9 +36,9 @@ def open_object(path: str) -> RawIOBase:
         return open(path, "rb", buffering=0)
     if get_scheme(path) == HUB_SCHEME:
         return open_hub_file(path)
-    check_url(path)
     with as_os_error():
         if get_scheme(path) in WEB_SCHEMES:
+            check_url(path)
             return _open_web(path).open(path, "rb", block_size=0)
         return RemotePath.from_url(path).open_reader()
 
@@ -87,5 +88,5 @@ def _open_web(path: str) -> "AbstractFileSystem":
 
     # By default, aiohttp limits a download to five minutes, and decompresses .gz files with a Content-Encoding.
     timeout = ClientTimeout(total=None, sock_connect=CONNECT_S, sock_read=_WEB_SILENCE_S)
-    is_packed = get_object_key(path).lower().endswith((".gz", ".zst", ".bz2"))
+    is_packed = get_object_key(path).lower().endswith(tuple(COMPRESSIONS))
     return fsspec.filesystem(get_scheme(path), client_kwargs={"timeout": timeout, "auto_decompress": not is_packed})

@@ -24,7 +24,6 @@ from raylm.storage.remote_path import (
     copy_file,
     delete_path,
     list_names,
-    make_folder,
     move_file,
     parse_path,
     read_file_size,
@@ -40,7 +39,7 @@ in_buckets = pytest.mark.parametrize("store", ["s3", "gs"], indirect=True)
 
 def fill(store: AnyPath, *names: str, content: bytes = LINES) -> None:
     for name in names:
-        make_folder((store / name).parent)
+        (store / name).parent.mkdir(parents=True, exist_ok=True)
         write_file(store / name, content)
 
 

@@ -5,7 +5,7 @@ from urllib.parse import quote
 
 import pytest
 
-from raylm.errors import DataError
+from raylm.errors import StorageError
 
 STRANGER = "stranger.example"
 _SPELLINGS = (STRANGER, STRANGER.upper(), STRANGER.replace(".", "%2E"), STRANGER.replace(".", "%252E"))
@@ -46,7 +46,7 @@ def watch_storage(monkeypatch: pytest.MonkeyPatch) -> list[str]:
 
     def refuse(url: str) -> None:
         opened.append(url)
-        raise DataError(url, "cannot be reached.")
+        raise StorageError(url, "cannot be reached.")
 
     monkeypatch.setattr("raylm.storage.remote_path.resolve_filesystem", refuse)
     return opened

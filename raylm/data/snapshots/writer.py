@@ -33,7 +33,7 @@ from raylm.data.snapshots.objects import DataObject
 from raylm.data.stages import as_stage, from_values, pack_value, place_work, stream_values
 from raylm.errors import DataError, StorageError, first_line
 from raylm.storage.filesystem import format_path
-from raylm.storage.remote_path import AnyPath, make_folder, move_file, parse_path
+from raylm.storage.remote_path import AnyPath, move_file, parse_path
 from raylm.storage.urls import hide_secrets
 
 logger = logging.getLogger(__name__)
@@ -120,7 +120,7 @@ class SnapshotWriter:
             OSError: A staged file is missing, or a local read or write fails.
             StorageError: A request to object storage fails.
         """
-        make_folder(parse_path(self.root) / folder)
+        (parse_path(self.root) / folder).mkdir(parents=True, exist_ok=True)
         plans = _plan_files(chunks, folder)
         written = set()
         if data_object.is_on_ray:

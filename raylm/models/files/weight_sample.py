@@ -4,13 +4,13 @@ It uses ranged reads, which the safetensors library can't do in object storage. 
 folder and in a bucket, and isn't downloaded for it.
 """
 
-import io
 import math
 import re
 import statistics
+import sys
 from collections.abc import Sequence
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
+from functools import partial
 from itertools import groupby
 from pathlib import Path
 from typing import TYPE_CHECKING, BinaryIO, cast
@@ -21,8 +21,10 @@ from raylm.models.files.hub_snapshot import is_hub_id
 from raylm.models.files.weight_sizes import name_weight_files
 from raylm.storage.filesystem import get_scheme
 from raylm.storage.hub_client import as_connection_error, ask_for_commit, read_range
+from raylm.storage.range_reader import RangeReader
 from raylm.storage.remote_path import AnyPath
 from raylm.storage.safetensors_header import HeaderEntry, parse_header
+from raylm.utils.threads import map_in_threads
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -59,23 +61,8 @@ class _HubFile:
         return f"{self.repository}/{self.name}"
 
     def open(self, mode: str) -> BinaryIO:
-        return cast(BinaryIO, _HubStream(self))
-
-
-class _HubStream(io.RawIOBase):
-    def __init__(self, file: _HubFile) -> None:
-        self._file = file
-        self._position = 0
-
-    def seek(self, offset: int, whence: int = io.SEEK_SET) -> int:
-        self._position = offset
-        return offset
-
-    def read(self, size: int = -1) -> bytes:
-        file = self._file
-        start = self._position
-        self._position += size
-        return read_range(file.repository, "model", file.commit, file.name, start, self._position)
+        read = partial(read_range, self.repository, "model", self.commit, self.name)
+        return cast(BinaryIO, RangeReader(read, sys.maxsize))  # asking for its size would take another request
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,7 +85,7 @@ def sample_weights(folder: AnyPath) -> dict[str, WeightRow]:
     """Returns the first row of each weight, for one expert per layer. Sharding doesn't change the result."""
     rows = _locate_rows(sorted(folder.glob("*.safetensors"), key=str))
     names = {re.sub(r"experts\.\d+", "", name): name for name in sorted(rows)}.values()
-    return dict(zip(names, _read_rows([rows[name] for name in names]), strict=True))
+    return dict(zip(names, map_in_threads(_Range.read, [rows[name] for name in names]), strict=True))
 
 
 def measure_weight_rms(model: str, revision: str | None = None) -> float | None:
@@ -117,7 +104,8 @@ def measure_weight_rms(model: str, revision: str | None = None) -> float | None:
         rows = _locate_rows(_find_weight_files(model, revision))
         matrices = [row for name, row in sorted(rows.items()) if _LAYER_WEIGHT.search(name) and row.is_matrix]
         count = min(_NUM_MEASURED, len(matrices))
-        sample = _read_rows([matrices[index * len(matrices) // count] for index in range(count)])
+        chosen = [matrices[index * len(matrices) // count] for index in range(count)]
+        sample = list(map_in_threads(_Range.read, chosen))
     except FileNotFoundError:  # `raylm plan` needs no weights
         return None
     except ConnectionError as error:
@@ -176,14 +164,8 @@ def _find_weight_files(model: str, revision: str | None) -> Sequence[AnyPath | _
     return [_HubFile(model, folder.name, name) for name in names]
 
 
-def _read_rows(rows: Sequence[_Range]) -> list[WeightRow]:
-    with ThreadPoolExecutor() as pool:
-        return list(pool.map(_Range.read, rows))
-
-
 def _locate_rows(files: Sequence[AnyPath | _HubFile]) -> dict[str, _Range]:
-    with ThreadPoolExecutor() as pool:
-        return {name: row for rows in pool.map(_locate_first_rows, files) for name, row in rows.items()}
+    return {name: row for rows in map_in_threads(_locate_first_rows, files) for name, row in rows.items()}
 
 
 def _locate_first_rows(file: AnyPath | _HubFile) -> dict[str, _Range]:

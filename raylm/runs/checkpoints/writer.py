@@ -12,7 +12,6 @@ Ray Train's checkpoint upload would replace only the receipts, and a worker that
 import contextlib
 import hashlib
 import json
-import os
 import shutil
 import threading
 import time
@@ -32,14 +31,8 @@ from raylm.runs.checkpoints.layout import (
     remove_checkpoint,
 )
 from raylm.runs.ownership import publish
-from raylm.storage.remote_path import (
-    AnyPath,
-    RemotePath,
-    delete_path,
-    make_folder,
-    write_chunks,
-    write_file,
-)
+from raylm.storage.files import flush_to_disk
+from raylm.storage.remote_path import AnyPath, RemotePath, delete_path, write_chunks, write_file
 from raylm.storage.retries import check_before_writes
 from raylm.utils.threads import map_in_threads
 
@@ -182,7 +175,7 @@ class CheckpointWriter:
         self, folder: AnyPath, tensors: "dict[str, Tensor]", shapes: dict[str, list[int]]
     ) -> dict[str, dict[str, int | str]]:
         """Writes this rank's shard and returns its files. A receipt tells rank 0 about them, or why there are none."""
-        make_folder(folder / self._receipts)
+        (folder / self._receipts).mkdir(parents=True, exist_ok=True)
         name = self._name_shard(self._rank)
         receipt = folder / self._receipts / f"{name}.json"
         try:
@@ -215,7 +208,7 @@ class CheckpointWriter:
 
         write_chunks(path, serialize)
         if self._durable and isinstance(path, Path):
-            _flush(path)
+            flush_to_disk(path)
         return {"bytes": size, "header_bytes": len(header), "header_sha256": hashlib.sha256(header).hexdigest()}
 
     def _complete(self, folder: AnyPath, target: AnyPath, meta: CheckpointMeta) -> None:
@@ -293,18 +286,10 @@ def _read_if_present(path: AnyPath) -> bytes:
 
 
 def _rename_durably(folder: Path, name: str) -> None:
-    _flush(folder / META_FILE)
+    flush_to_disk(folder / META_FILE)
     with contextlib.suppress(OSError):  # some shared file systems cannot flush a folder
-        _flush(folder)
+        flush_to_disk(folder)
     remove_checkpoint(folder.with_name(name))
     folder.rename(folder.with_name(name))
     with contextlib.suppress(OSError):
-        _flush(folder.parent)
-
-
-def _flush(path: Path) -> None:
-    descriptor = os.open(path, os.O_RDONLY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
+        flush_to_disk(folder.parent)

@@ -39,8 +39,7 @@ class Profiler(Callback):
         try:
             profile.stop()
             target = run.job.run_dir.store / TRACES_FOLDER / self._name
-            if isinstance(target, Path):
-                target.parent.mkdir(exist_ok=True)
+            target.parent.mkdir(parents=True, exist_ok=True)
             with tempfile.NamedTemporaryFile(suffix=".json.gz") as trace:  # PyTorch can't write to object storage
                 profile.export_chrome_trace(trace.name)
                 copy_file(Path(trace.name), target)
