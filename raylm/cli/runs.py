@@ -12,9 +12,7 @@ from raylm.cli.arguments import Commands, StoreOnce, add_command
 from raylm.cli.output import show
 from raylm.errors import ConfigError, NotExportedError, suggest_name
 from raylm.runs.best import follow_best
-from raylm.storage.filesystem import get_scheme
-from raylm.storage.remote_path import parse_path
-from raylm.storage.urls import to_local_path
+from raylm.storage.remote_path import parse_as_given, parse_path
 from raylm.utils.display import shorten_paths
 from raylm.utils.formatting import format_percent, quote_argument
 
@@ -167,7 +165,7 @@ def _list_runs(options: Namespace) -> None:
         summarize_runs,
     )
 
-    folder = parse_path(options.folder) if get_scheme(options.folder) else to_local_path(options.folder)
+    folder = parse_as_given(options.folder)
     if options.of:
         run, step = find_origin(follow_best(parse_path(options.of)), folder)
         show(json.dumps({"run_dir": str(run), "step": step}) if options.json else f"{run}  step {step}")

@@ -132,7 +132,7 @@ def make_draft_path_absolute(config: SpeculationConfig) -> SpeculationConfig:
     if config.model is None:
         return config
     resolve_commit(config.model)  # updates the cached branch
-    return config.replace({"model": locate_model(config.model).path})
+    return config.replace({"model": locate_model(config.model)})
 
 
 def fetch_draft(config: SpeculationConfig | None, engine: Mapping[str, Any]) -> SpeculationConfig | None:

@@ -3,7 +3,7 @@
 from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 
-from raylm.evaluation.differences import escape_surrogates
+from raylm.data.problems import as_utf8
 from raylm.evaluation.labels import normalize_answer
 from raylm.evaluation.results import RowResult
 from raylm.reports.answers import Breakdown, PartAccuracy
@@ -100,7 +100,7 @@ def _read_fields(text: str | int | None) -> dict[str, object] | None:
 def _flatten(values: dict[str, object], parents: tuple[str, ...] = ()) -> dict[str, object]:
     fields: dict[str, object] = {}
     for key, value in values.items():
-        path = (*parents, escape_surrogates(key))
+        path = (*parents, as_utf8(key))
         if isinstance(value, dict) and value and len(path) < _MAX_DEPTH:
             fields |= _flatten(value, path)
         else:

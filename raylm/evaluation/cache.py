@@ -64,7 +64,7 @@ class CacheEntry(Generic[ValueT]):
     def add(self, rows: Mapping[int, ValueT]) -> None:
         """Stores finished rows. Raises DataError if the disk is full."""
         lines = [f"{json.dumps([row, self._value_type.dump_python(value)])}\n" for row, value in rows.items()]
-        with as_data_error(str(self.folder), "written"):
+        with as_data_error(self.folder, "written"):
             self.folder.mkdir(parents=True, exist_ok=True)
             with self._own_file.open("a", encoding="utf-8") as file:
                 file.writelines(lines)

@@ -5,6 +5,7 @@ import re
 from difflib import SequenceMatcher
 from os.path import commonprefix
 
+from raylm.data.problems import as_utf8
 from raylm.evaluation.labels import normalize_answer
 from raylm.reports.answers import Spans
 
@@ -49,14 +50,9 @@ def shorten_spans(spans: Spans) -> str:
     return line if len(line) <= _LINE_CHARS else f"{line[:_LINE_CHARS]}…"
 
 
-def escape_surrogates(text: str) -> str:
-    """JSON can spell out half an emoji, which can't be printed or saved once it's parsed."""
-    return text.encode(errors="backslashreplace").decode()
-
-
 def _format_json(text: str) -> str:
     try:
-        return escape_surrogates(json.dumps(json.loads(text), ensure_ascii=False, sort_keys=True))
+        return as_utf8(json.dumps(json.loads(text), ensure_ascii=False, sort_keys=True))
     except (ValueError, RecursionError):  # thousands of digits or brackets, from a model that loops
         return text
 

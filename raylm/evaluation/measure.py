@@ -1,7 +1,6 @@
 """Runs one model on an evaluation's jobs. It's loaded at most twice: once to generate, and once to score."""
 
 import itertools
-import logging
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import replace
@@ -24,8 +23,6 @@ from raylm.inference.backends.protocol import Completion, Refusal, Request
 from raylm.inference.launch import log_precision, make_actor_options, open_engine
 from raylm.inference.progress import show_rows
 from raylm.utils.keys import compute_key
-
-logger = logging.getLogger(__name__)
 
 BATCH_ROWS = 64
 """Rows that are scored and stored at once."""

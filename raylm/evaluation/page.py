@@ -125,7 +125,7 @@ def add_evaluation_to_run(
         )
         is_overwritten = read_start_time(run) != model.ancestors[0].started
         if (is_own_folder or not has_users_rows) and not is_overwritten:
-            update_run_report(model.run, evaluation)
+            update_run_report(run, evaluation)
     except Exception as error:  # the run's report is optional, so not even a bug in it may cost the verdict
         logger.warning("The results couldn't be added to the run's own report: %s", error)
 

@@ -10,7 +10,7 @@ from typing_extensions import TypedDict  # pydantic needs this one before Python
 
 from raylm.errors import DataError
 from raylm.storage.files import write_atomically
-from raylm.storage.remote_path import AnyPath, parse_path, to_location
+from raylm.storage.remote_path import AnyPath
 from raylm.stored.reader import Stored
 from raylm.utils.keys import compute_key
 
@@ -89,7 +89,7 @@ def name_folder(label: str, *content: object) -> str:
 
 def label_folders(folders: Sequence[AnyPath]) -> dict[str, AnyPath]:
     """Returns one or two results folders by distinct names for their models."""
-    names = [re.sub(r"-[0-9a-f]{8}$", "", parse_path(to_location(folder)).name) for folder in folders]
+    names = [re.sub(r"-[0-9a-f]{8}$", "", folder.resolve().name) for folder in folders]
     if len(set(names)) < len(names):
         names = [f"old-{names[0]}", f"new-{names[1]}"]
     return dict(zip(names, folders, strict=True))

@@ -19,7 +19,7 @@ def resolve_dequantized_folder(model: ResolvedModel, check: Callable[[ModelConfi
     from raylm.models.files.weight_files import is_converted, resolve_weights_folder
 
     location = locate_model(model.require_weights())
-    config = ModelConfig(path=location.path, revision=resolve_commit(location.path))
+    config = ModelConfig(path=location, revision=resolve_commit(location))
     if not is_converted(config):
         return Path(resolve_local_model(config.path, config.revision))
     check(config)
@@ -32,5 +32,5 @@ def resolve_source_folder(model: ResolvedModel) -> Path:
     Raises:
         RaylmError: The model can't be found or downloaded, or it's an adapter.
     """
-    path = locate_model(model.require_weights()).path
+    path = locate_model(model.require_weights())
     return Path(resolve_local_model(path, resolve_commit(path)))

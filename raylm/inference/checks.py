@@ -19,13 +19,12 @@ from raylm.engines.vllm_engine import (
 )
 from raylm.errors import ModelError
 from raylm.inference.backends.codec import locate_tokenizer_files
-from raylm.models.files.download import fetch_model
+from raylm.models.files.download import fetch_model, parse_model_path
 from raylm.models.files.folder import has_score_head, is_embedding_model, read_config_json, resolve_model_folder
 from raylm.models.lora.base_model import check_adapter_base, sample_base
 from raylm.models.lora.files import (
     check_adapter_folder,
     check_cpu_lora_support,
-    locate_adapter,
     read_adapter,
 )
 from raylm.models.rope import check_lengths
@@ -43,8 +42,8 @@ def check_engine(config: InferenceConfig, *, generates: bool, is_here: bool) -> 
         raise ModelError(config.model, "is an embedding model, which predicts no tokens.", "Use it with raylm serve.")
     warn_if_harmful(folder, config.dtype, revision=config.revision)
     if config.adapter:
-        read_adapter(locate_adapter(config.adapter), config.adapter)
-        check_adapter_base(locate_adapter(config.adapter), sample_base(folder, config.revision), config.adapter)
+        read_adapter(parse_model_path(config.adapter), config.adapter)
+        check_adapter_base(parse_model_path(config.adapter), sample_base(folder, config.revision), config.adapter)
     if config.load_in_4bit:
         _check_4bit(config, is_here=is_here)
     if not generates:

@@ -57,7 +57,7 @@ from raylm.inference.result_log import ResultLog
 from raylm.models.files.folder import resolve_model_folder
 from raylm.models.rope import check_lengths
 from raylm.storage.filesystem import format_path, get_scheme
-from raylm.storage.remote_path import parse_path, to_location
+from raylm.storage.remote_path import parse_path
 from raylm.utils.display import ReadableResult
 from raylm.utils.formatting import format_count
 
@@ -224,7 +224,7 @@ def _describe_cut_off(result: GenerateResult) -> list[str]:
 
 
 def _read_completions(output: str) -> list[str]:
-    rows = read_output_rows(to_location(locate_output(output)))
+    rows = read_output_rows(locate_output(output))
     return [choice["completion"] or "" for row in rows for choice in row.get("completions", [row])]
 
 

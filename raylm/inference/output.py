@@ -74,11 +74,12 @@ def read_output_dataset(output: str) -> "ray.data.Dataset":
 
 
 def _read_output(file: dict[str, str]) -> Iterator[dict[str, Any]]:
-    empty_row = dict.fromkeys(key for row in read_output_rows(file["path"]) for key in row)
-    return (empty_row | row for row in read_output_rows(file["path"]))
+    path = locate_output(file["path"])
+    empty_row = dict.fromkeys(key for row in read_output_rows(path) for key in row)
+    return (empty_row | row for row in read_output_rows(path))
 
 
-def read_output_rows(path: str) -> Iterator[dict[str, Any]]:
+def read_output_rows(path: AnyPath) -> Iterator[dict[str, Any]]:
     """Yields the rows of an output."""
-    with io.BufferedReader(open_object(path), BUFFER_BYTES) as file:
-        yield from map(json.loads, gzip.GzipFile(fileobj=file) if format_path(path).endswith(".gz") else file)
+    with io.BufferedReader(open_object(to_location(path)), BUFFER_BYTES) as file:
+        yield from map(json.loads, gzip.GzipFile(fileobj=file) if path.name.endswith(".gz") else file)

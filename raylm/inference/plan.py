@@ -19,12 +19,12 @@ from raylm.errors import ConfigError, ModelError
 from raylm.inference.backends.server_backend import select_body_options
 from raylm.inference.checks import check_engine, check_vllm_adapter
 from raylm.inference.fit import explain_need_for_vllm, fit_models, fit_to_vllm
+from raylm.models.files.download import parse_model_path
 from raylm.models.files.export_record import ExportRecord, find_record
 from raylm.models.files.folder import locate_model, read_config_json, resolve_model_folder
 from raylm.models.files.hub_snapshot import resolve_commit
 from raylm.models.image_options import check_image_options
 from raylm.models.lora.base_model import check_named_base
-from raylm.models.lora.files import locate_adapter
 from raylm.models.resolved import ResolvedModel
 from raylm.runs.resolve import resolve_model, resolve_models
 from raylm.storage.absolute_paths import make_yaml_absolute
@@ -192,8 +192,8 @@ def locate_engine(config: InferenceConfig) -> EnginePlan:
         check_named_base(model.name, path, remedy)
     revision = config.revision if model.weights else config.revision or model.base_revision
     changes = {
-        "model": locate_model(path).path,
-        "adapter": None if model.weights else to_location(locate_adapter(str(model.adapter))),
+        "model": locate_model(path),
+        "adapter": None if model.weights else to_location(parse_model_path(str(model.adapter))),
         "revision": resolve_commit(path, revision),
         "template": make_yaml_absolute(config.template),
         "engine": make_engine_paths_absolute(config.engine),

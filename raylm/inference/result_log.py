@@ -25,9 +25,9 @@ from raylm.inference.fingerprint import RULES_VERSION, describe_fingerprint_chan
 from raylm.inference.output import check_output, locate_output, read_output_rows, write_output
 from raylm.inference.result_state import BATCH, STATE, Totals
 from raylm.runs.outputs import upload_file
-from raylm.storage.files import get_user_cache, write_atomically
+from raylm.storage.files import get_user_cache
 from raylm.storage.locks import lock_file
-from raylm.storage.remote_path import read_file_size, to_location
+from raylm.storage.remote_path import read_file_size, write_file
 from raylm.storage.urls import is_server_url
 from raylm.utils.formatting import format_count
 from raylm.utils.keys import compute_key
@@ -250,7 +250,7 @@ class ResultLog:
         write_output(self._log_file, (dict(batch) for batch in map(self._reuse.keep, rows) if batch))
 
     def _read_finished_rows(self, finished: dict[str, Any]) -> Iterator[StoredRow]:
-        lines = read_output_rows(to_location(self._path))
+        lines = read_output_rows(self._path)
         for file, num_rows in finished["num_rows"]:
             for position, line in enumerate(itertools.islice(lines, num_rows)):
                 yield StoredRow(file, position, num_rows, line)
@@ -268,11 +268,7 @@ class ResultLog:
             raise RunDirError(str(path), "is damaged.", "Start again with overwrite=true.") from None
 
     def _write_state(self, state: dict[str, Any]) -> None:
-        text = json.dumps(state, indent=1, default=asdict)
-        if isinstance(self._state_file, Path):
-            write_atomically(self._state_file, text)
-        else:
-            self._state_file.write_bytes(text.encode())
+        write_file(self._state_file, json.dumps(state, indent=1, default=asdict).encode())
 
     def _index_batch(self, batch: ResultBatch, offset: int) -> None:
         if batch["num_rows"] >= 0:

@@ -223,7 +223,7 @@ def summarize_run(run: AnyPath, folder: AnyPath) -> RunSummary:
     Raises:
         RunDirError: The run's settings can't be read.
     """
-    with open_existing_run(to_location(run), [METRICS_FILE, EVENTS_FILE, FAILURE_FILE, ALIVE_FILE]) as local:
+    with open_existing_run(run, [METRICS_FILE, EVENTS_FILE, FAILURE_FILE, ALIVE_FILE]) as local:
         series = read_series(local.path)
         events = read_events(local.path)
         state = find_state(local.path, events)
@@ -278,7 +278,7 @@ def _describe_state(state: RunState) -> str:
 
 def _read_settings(run: AnyPath) -> TrainConfig:
     """Returns a run's settings. If this release can't read them all, it's listed with the few that any format has."""
-    with open_existing_run(to_location(run), [CONFIG_FILE]) as local:
+    with open_existing_run(run, [CONFIG_FILE]) as local:
         with suppress(ConfigError, FormatError):
             return local.read_settings()
         try:

@@ -15,7 +15,8 @@ from raylm.config.deepspeed import find_overridden_settings
 from raylm.config.load import to_yaml
 from raylm.config.train import TrainConfig
 from raylm.data.snapshots.folders import find_digest
-from raylm.models.files.folder import locate_model, sign_card
+from raylm.models.files.folder import sign_card
+from raylm.models.files.hub_snapshot import is_hub_id
 from raylm.runs.attempts import Attempt, DatasetRecord, describe_code_changes
 from raylm.runs.checkpoints.layout import CheckpointMeta
 from raylm.runs.environment import describe_host
@@ -38,7 +39,7 @@ def write_model_card(config: TrainConfig, run: RunDir, folder: Path, meta: Check
 
     model = use_originals(config, run.path).model
     card_data = ModelCardData(
-        base_model=model.path if locate_model(config.model.path).kind == "hub" else None,
+        base_model=model.path if is_hub_id(config.model.path) else None,
         library_name="peft" if folder == run.adapter else "transformers",
         tags=["raylm", config.objective.name, config.training.method],
     )

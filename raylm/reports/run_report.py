@@ -42,7 +42,7 @@ from raylm.runs.run_dir import (
 from raylm.runs.storage import open_existing_run
 from raylm.runs.untrusted import read_rollout_table
 from raylm.storage.files import write_atomically
-from raylm.storage.remote_path import copy_file
+from raylm.storage.remote_path import AnyPath, copy_file
 from raylm.utils.formatting import format_duration, quote_argument
 
 NUM_OUTLIERS = 5
@@ -50,7 +50,7 @@ _MAX_EVALUATIONS = 50
 _MAX_WARNINGS = 50
 
 
-def update_run_report(location: str, evaluation: RunEvaluation | None = None) -> str:
+def update_run_report(location: str | AnyPath, evaluation: RunEvaluation | None = None) -> str:
     """Rewrites the report of the run in a folder or at a URI, and returns where it is.
 
     An `evaluation` is added to the same step's earlier ones, and replaces another step's.

@@ -9,7 +9,6 @@ import json
 import os
 import re
 from collections.abc import Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Literal
@@ -23,14 +22,16 @@ from raylm.data.files.listing import fingerprint_file
 from raylm.models.files.download import fetch_adapter, fetch_model, read_model_version
 from raylm.models.files.folder import digest_file, list_code_files, list_model_files, locate_model, read_json
 from raylm.models.files.generation_config import GENERATION_FILE
-from raylm.models.files.hub_snapshot import INDEX_FILE, find_downloaded_commit, resolve_commit
+from raylm.models.files.hub_snapshot import INDEX_FILE, find_downloaded_commit, is_hub_id, resolve_commit
 from raylm.models.files.weight_sample import sample_weights
 from raylm.models.lora.files import adopt_adapter_settings
+from raylm.storage.filesystem import get_scheme
 from raylm.storage.remote_path import parse_path
 from raylm.storage.urls import hide_secrets
 from raylm.user_code.code_files import find_code_files
 from raylm.user_code.imports import is_object_name
 from raylm.utils.keys import compute_key
+from raylm.utils.threads import map_in_threads
 
 UNKNOWN = ""
 """Fingerprint of content whose changes cannot be detected. Finished results that depend on it are never reused."""
@@ -123,9 +124,9 @@ def fingerprint_model(path: str, revision: str | None = None, *, with_weights: b
     downloaded commit of a Hub model.
     """
     location = locate_model(path)
-    if location.kind == "hub":
+    if is_hub_id(location):
         return f"{path} model.revision={find_downloaded_commit(path, revision)}" if with_weights else path
-    folder = Path(fetch_model(location.path, weights=False))
+    folder = Path(fetch_model(location, weights=False))
     config = read_json(folder / "config.json")
     config = {key: value for key, value in config.items() if key not in ("_name_or_path", "transformers_version")}
     digest = hashlib.sha256(json.dumps(config, sort_keys=True).encode())
@@ -134,7 +135,7 @@ def fingerprint_model(path: str, revision: str | None = None, *, with_weights: b
         if file.suffix in (".json", ".jinja", ".model") and file.name not in skipped:
             digest.update(file.name.encode() + file.read_bytes())
     if with_weights:
-        for name, row in sample_weights(parse_path(location.path)).items():
+        for name, row in sample_weights(parse_path(location)).items():
             digest.update(name.encode() + row.data)
     return digest.hexdigest()[:16]
 
@@ -164,11 +165,11 @@ def _fingerprint_model_source(model: Model) -> str:
     if model.weights != "all":
         return fingerprint_model(path, model.revision, with_weights=model.weights == "sample")
     location = locate_model(path)
-    if location.kind == "hub":
+    if is_hub_id(location):
         return f"{path}@{resolve_commit(path, model.revision)}"
-    if location.kind == "uri":
-        return read_model_version(location.path)
-    return _digest_model_files(Path(location.path))
+    if get_scheme(location):
+        return read_model_version(location)
+    return _digest_model_files(Path(location))
 
 
 def _digest_model_files(folder: Path) -> str:
@@ -176,8 +177,7 @@ def _digest_model_files(folder: Path) -> str:
     others = [file for pattern in _OTHER_MODEL_FILES for file in folder.glob(pattern)]
     candidates = {*list_model_files(folder), *list_code_files(folder), *others}
     files = sorted(file for file in candidates if file.is_file() and file.name != "README.md")
-    with ThreadPoolExecutor() as pool:
-        digests = list(pool.map(digest_file, files))
+    digests = map_in_threads(digest_file, files)
     lines = [f"{file.name} {digest}\n" for file, digest in zip(files, digests, strict=True)]
     return hashlib.sha256("".join(lines).encode()).hexdigest()[:16]
 

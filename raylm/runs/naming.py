@@ -8,7 +8,7 @@ from contextlib import contextmanager
 
 from raylm.config.train import TrainConfig
 from raylm.errors import RunDirError
-from raylm.runs.run_dir import RunDir, is_unused, locate_run_dir, name_output, resolve_storage_uri
+from raylm.runs.run_dir import is_unused, locate_run, name_output
 from raylm.storage.files import get_user_cache
 from raylm.storage.locks import is_locked, lock_file
 
@@ -26,25 +26,21 @@ def claim_output(config: TrainConfig) -> Iterator[TrainConfig]:
     if config.run.output != "auto":
         yield config
         return
-    locate_run_dir(config)  # so that its errors name the folder without a number
+    locate_run(config)  # so that its errors name the folder without a number
     name = name_output(config)
     if config.run.overwrite:
         raise RunDirError("overwrite", "needs a run to replace.", "Set output to its folder, or remove overwrite.")
     if config.training.resume == "auto":
-        if not is_unused(_locate(config.replace({"run.output": f"{name}-2"}))):
+        if not is_unused(locate_run(config.replace({"run.output": f"{name}-2"}))):
             problem = f"could mean {name} or a later run, such as {name}-2."
             raise RunDirError("resume=auto", problem, "Set output to the one to continue.")
         yield config
         return
     for number in itertools.count(1):
         candidate = config.replace({"run.output": name if number == 1 else f"{name}-{number}"})
-        run = _locate(candidate)
+        run = locate_run(candidate)
         claim = get_user_cache("runs") / "claims" / hashlib.sha256(os.fsencode(run.uri or run.path)).hexdigest()[:16]
         if is_unused(run) and not is_locked(claim):
             with lock_file(claim):
                 yield candidate
             return
-
-
-def _locate(config: TrainConfig) -> RunDir:
-    return RunDir(locate_run_dir(config), uri=resolve_storage_uri(config))

@@ -21,9 +21,9 @@ from raylm.runs.ownership import UPLOAD_PREFIX, explain_takeover, open_staging, 
 from raylm.storage.files import get_user_cache
 from raylm.storage.filesystem import RUN_SCHEMES, format_path, get_scheme
 from raylm.storage.locks import work_folder
-from raylm.storage.remote_path import AnyPath, RemotePath, copy_file, list_names
+from raylm.storage.remote_path import AnyPath, RemotePath, copy_file, list_names, parse_as_given
 from raylm.storage.retries import check_before_writes
-from raylm.storage.urls import hide_secrets, to_local_path
+from raylm.storage.urls import hide_secrets
 from raylm.utils.threads import map_in_threads
 
 _MAX_COPY_BYTES = 5 * 2**30
@@ -34,14 +34,12 @@ _NEW = ".new"
 def parse_output(output: str | Path) -> AnyPath:
     """Returns a path or URI from the user. Raises RaylmError for a URI that can't hold an output."""
     location = str(output)
-    if not get_scheme(location):
-        return to_local_path(location)
-    if get_scheme(location) not in RUN_SCHEMES:
+    if get_scheme(location) not in ("", *RUN_SCHEMES):
         raise ConfigError(format_path(location), "can't hold an output.", "Use a path, or an s3:// or gs:// URI.")
     if hide_secrets(location) != location:
         remedy = "Remove it: credentials come from the environment."
         raise ConfigError(format_path(location), "has a password or an option that may be a secret.", remedy)
-    return RemotePath.from_url(location)
+    return parse_as_given(location)
 
 
 def is_occupied(target: AnyPath) -> bool:

@@ -14,7 +14,7 @@ from raylm.config.base import ConfigT, Mark
 from raylm.config.names import map_marked
 from raylm.config.trainer import METHODS, MethodSpec
 from raylm.errors import ModelError, NotExportedError, RaylmError, RunDirError, StorageError
-from raylm.models.files.download import MODEL_CONFIGS, open_model_uri
+from raylm.models.files.download import MODEL_CONFIGS, parse_model_path
 from raylm.models.files.export_record import ExportRecord, read_record
 from raylm.models.files.folder import is_adapter, is_gguf
 from raylm.models.lora.files import read_adapter_config
@@ -54,7 +54,7 @@ def resolve_model(name: str, *, for_publishing: bool = False) -> ResolvedModel:
     if is_gguf(name):
         remedy = "Use the export that it was made from (RUN/export), or the original model's Hub ID."
         raise ModelError(format_path(name), "is a GGUF file, which only works as the model in `raylm chat`.", remedy)
-    path = open_model_uri(name) if get_scheme(name) else parse_path(name)
+    path = parse_model_path(name)
     check_not_checkpoint(path)
     folder = _find_model_folder(path)
     if folder is None:
@@ -129,7 +129,7 @@ def _find_model_folder(path: AnyPath) -> AnyPath | None:
 
 def _read_model(name: str, folder: AnyPath, location: str) -> ResolvedModel:
     model = ResolvedModel(name, location)
-    if is_adapter(location):
+    if is_adapter(folder):
         with (folder / "adapter_config.json").open("rb") as stream:
             peft_config = read_adapter_config(stream, format_path(name))
         base = peft_config.get("base_model_name_or_path")

@@ -40,9 +40,9 @@ from raylm.runs.parents import PARENT_FOLDERS, use_links, use_originals
 from raylm.runs.settings import add_defaults
 from raylm.storage.cache import CACHE_FOLDER
 from raylm.storage.files import get_user_cache, write_atomically
-from raylm.storage.filesystem import format_path, get_basename, get_scheme, join_url
+from raylm.storage.filesystem import format_path, get_scheme, join_url, resolve_location
 from raylm.storage.locks import is_locked, lock_file
-from raylm.storage.remote_path import AnyPath, RemotePath, delete_path, parse_path, to_location, write_file
+from raylm.storage.remote_path import AnyPath, RemotePath, delete_path, to_location, write_file
 from raylm.storage.urls import hide_secrets
 from raylm.stored.changes import FORMAT
 from raylm.stored.edits import find_key
@@ -155,7 +155,7 @@ class RunDir:
     @property
     def snapshots(self) -> SnapshotFolder:
         """The folder `datasets`, which is in the object storage if the run has a URI."""
-        return SnapshotFolder(self.datasets, self.uri and join_url(self.uri, SNAPSHOTS_FOLDER))
+        return SnapshotFolder(self.store / SNAPSHOTS_FOLDER)
 
     def find_snapshots(self, config: TrainConfig) -> TrainConfig:
         """Returns the stored settings with the current paths to the run's dataset snapshots and its parent's links."""
@@ -163,7 +163,7 @@ class RunDir:
         def locate(source: SourceConfig) -> SourceConfig:
             if not find_digest(source.path):
                 return source
-            path = parse_path(self.snapshots.locate(get_basename(source.path)))
+            path = self.snapshots.locate(source.path).resolve()
             return source.replace({"path": to_location(path)}) if path.is_dir() else source
 
         config = use_links(config, self.path)
@@ -274,7 +274,6 @@ def _delete_entry(entry: AnyPath) -> None:
     elif entry.name in _MODEL_FOLDERS and entry.is_dir():
         delete_model(entry)
     elif entry.name == SNAPSHOTS_FOLDER:
-        assert isinstance(entry, Path), "`begin_run` deletes the snapshots in object storage"
         SnapshotFolder(entry).delete_snapshots()
     else:
         delete_path(entry)
@@ -310,48 +309,32 @@ def is_unused(run: RunDir) -> bool:
     return not names or (MARKER in names and names.isdisjoint(_RESULTS))
 
 
-def locate_run_dir(config: TrainConfig) -> Path:
-    """Returns the absolute path of the run directory.
+def locate_run(config: TrainConfig) -> RunDir:
+    """Returns the run directory, with an absolute path. It needn't exist.
 
     Raises:
-        RunDirError: For a relative `output` in a Ray job without `run.storage_path`, because the working directory of a
-            job is temporary.
+        RunDirError: `output` is outside the bucket's `run.storage_path`. Or it's relative, in a Ray job without
+            `run.storage_path`, because the working directory of a job is temporary.
     """
     output = name_output(config)
     path = Path(output).expanduser()
-    if path.is_absolute():
-        return path
-    if config.run.storage_path and get_scheme(config.run.storage_path):
-        return locate_working_copies(config.run.storage_path) / path
-    if config.run.storage_path:
-        base = Path(config.run.storage_path).expanduser()
-        if not base.is_absolute():
-            raise RunDirError(
-                "run.storage_path", f"{config.run.storage_path} is not absolute.", "Use an absolute path."
-            )
-        return base / path
-    check_shared_folder(output, "output", "Use an absolute path, or set storage_path.")
-    return Path.cwd() / path
-
-
-def resolve_storage_uri(config: TrainConfig) -> str | None:
-    """Returns the URI of the results in object storage, or None if `run.storage_path` is not a URI.
-
-    Raises:
-        RunDirError: `output` is not relative to it.
-    """
     storage = config.run.storage_path
-    if not storage or not get_scheme(storage):
-        return None
-    path = locate_run_dir(config)
-    base = locate_working_copies(storage)
-    if not path.is_relative_to(base):
-        raise RunDirError(
-            "output",
-            f"{config.run.output} is not relative to {format_path(storage)}.",
-            "Set output to a name, such as run-1.",
-        )
-    return join_url(storage, path.relative_to(base).as_posix())
+    if storage and get_scheme(storage):
+        base = locate_working_copies(storage)
+        path = base / path
+        if not path.is_relative_to(base):
+            problem = f"{config.run.output} is not relative to {format_path(storage)}."
+            raise RunDirError("output", problem, "Set output to a name, such as run-1.")
+        return RunDir(path, uri=join_url(storage, path.relative_to(base).as_posix()))
+    if path.is_absolute():
+        return RunDir(path)
+    if storage:
+        base = Path(storage).expanduser()
+        if not base.is_absolute():
+            raise RunDirError("run.storage_path", f"{storage} is not absolute.", "Use an absolute path.")
+        return RunDir(base / path)
+    check_shared_folder(output, "output", "Use an absolute path, or set storage_path.")
+    return RunDir(Path.cwd() / path)
 
 
 def locate_working_copies(storage: str) -> Path:
@@ -367,7 +350,7 @@ def check_run_dir(config: TrainConfig) -> RunDir:
         RunDirError: The folder was not created by raylm, has results of another run, or has a file that this run reads
             and would delete.
     """
-    run = RunDir(locate_run_dir(config), uri=resolve_storage_uri(config))
+    run = locate_run(config)
     path = run.store
     if path.is_file():
         raise RunDirError(str(path), "is a file.", "Choose another output.")
@@ -441,7 +424,7 @@ def open_run_dir(config: TrainConfig, *, wait_s: float = 0.0) -> Iterator[RunDir
     Raises:
         RunDirError: The directory cannot be written, is in use, or fails `check_run_dir`.
     """
-    run = RunDir(check_run_dir(config).path, secrets.token_hex(8), resolve_storage_uri(config))
+    run = replace(check_run_dir(config), token=secrets.token_hex(8))
     with lock_file(run.path / MARKER, wait_s=wait_s) as lock:
         check_run_dir(config)  # again, because another process may have used it before the lock
         exclude_from_uploads(run.path)
@@ -482,8 +465,8 @@ def begin_run(config: TrainConfig, run: RunDir) -> None:
 def _delete_unread_snapshots(config: TrainConfig, run: RunDir) -> None:
     """Deletes the snapshots of objects that this run does not read. Keeps all if it reads their folder or a pattern."""
     paths = [source.path for source in (*config.data.train, *config.data.eval)]
-    folder = format_path(run.snapshots.uri or str(run.datasets.resolve()))
-    other_paths = [path if get_scheme(path) else str(Path(path).resolve()) for path in paths if not find_digest(path)]
+    folder = format_path(str(run.snapshots.path.resolve()))
+    other_paths = [resolve_location(path) for path in paths if not find_digest(path)]
     if not any(path.startswith(folder) for path in other_paths):
         run.snapshots.delete_snapshots(unless_named_in=" ".join(paths))
 

@@ -24,13 +24,7 @@ from raylm.runs.ownership import check_claim, write_as_owner
 from raylm.runs.run_dir import HISTORY_NAMES, MARKER, RunDir, clear_working_copy
 from raylm.storage.files import get_user_cache, write_atomically
 from raylm.storage.locks import lock_file, work_folder
-from raylm.storage.remote_path import (
-    RemotePath,
-    copy_file,
-    delete_path,
-    parse_path,
-    to_location,
-)
+from raylm.storage.remote_path import AnyPath, RemotePath, copy_file, delete_path, parse_path, to_location
 from raylm.storage.retries import check_before_writes, fail_fast
 from raylm.utils.threads import map_in_threads
 
@@ -43,7 +37,7 @@ _VERSIONS_FILE = ".raylm-stored"
 
 
 @contextmanager
-def open_existing_run(location: str | Path, names: Collection[str] = HISTORY_NAMES) -> Iterator[RunDir]:
+def open_existing_run(location: str | AnyPath, names: Collection[str] = HISTORY_NAMES) -> Iterator[RunDir]:
     """Yields the run in a folder or at a URI, without locking it. A URI gets a temporary working copy.
 
     Args:

@@ -228,7 +228,7 @@ def split_models(config: ServeArgs) -> list[ModelArgs]:
         }
         with _name_entry_in_errors(config, index, entry):
             model = resolve_models(load_config(ModelArgs, {**settings, "model": entry.model}))
-            model = model.replace({"model": locate_model(model.model).path})
+            model = model.replace({"model": locate_model(model.model)})
             if model.speculation:
                 model = model.replace({"speculation": make_draft_path_absolute(model.speculation)})
             for name in (get_served_name(model), *model.aliases):

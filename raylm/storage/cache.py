@@ -14,7 +14,7 @@ from pathlib import Path
 from raylm.cluster.ray_jobs import exclude_from_uploads
 from raylm.errors import DataError
 from raylm.storage.files import get_user_cache
-from raylm.storage.filesystem import as_os_error, format_path, get_scheme, join_url
+from raylm.storage.filesystem import as_os_error, format_path, get_scheme, join_url, resolve_location
 from raylm.storage.remote_path import AnyPath, delete_path, list_names, parse_path, write_file
 
 logger = logging.getLogger(__name__)
@@ -108,8 +108,7 @@ def resolve_cache_root(setting: bool | str) -> str | None:
     """Returns the cache folder for a `data.cache` setting, or None if caching is disabled."""
     if setting is False:
         return None
-    root = setting if isinstance(setting, str) else str(get_user_cache("data"))
-    return root if get_scheme(root) else str(Path(root).expanduser().resolve())
+    return resolve_location(setting if isinstance(setting, str) else str(get_user_cache("data")))
 
 
 def _compute_checksum(name: str, content: bytes) -> bytes:

@@ -204,14 +204,14 @@ def as_os_error() -> Iterator[None]:
 
 
 @contextmanager
-def as_data_error(path: str, action: Literal["read", "written"]) -> Iterator[None]:
+def as_data_error(path: object, action: Literal["read", "written"]) -> Iterator[None]:
     """Converts any failure to read or write a dataset's file or folder to DataError."""
     try:
         with as_os_error():
             yield
     except OSError as error:
         remedy = "Check the path and permissions." if action == "read" else "Check disk space and permissions."
-        raise DataError(format_path(path), f"cannot be {action}: {describe_io_error(error)}.", remedy) from None
+        raise DataError(format_path(str(path)), f"cannot be {action}: {describe_io_error(error)}.", remedy) from None
 
 
 def describe_io_error(error: BaseException) -> str:

@@ -6,14 +6,14 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 
 from raylm.errors import StorageError, join_names
-from raylm.storage.remote_path import delete_path, list_names, parse_path, to_location
+from raylm.storage.remote_path import AnyPath, delete_path, list_names, parse_path, to_location
 from raylm.storage.retries import fail_fast
 
 _DRIVER_FILE = "driver"
 
 
 @contextmanager
-def open_probe(location: str) -> Iterator[str]:
+def open_probe(location: str | AnyPath) -> Iterator[str]:
     """Yields a temporary folder in `location` for `use_probe`, then deletes it with anything that a node left there."""
     probe = parse_path(location) / f".raylm-{uuid.uuid4().hex}"
     probe.mkdir(parents=True, exist_ok=True)

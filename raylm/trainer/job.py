@@ -129,10 +129,6 @@ class WorkerJob:
         """Returns the description of `start_from`, or an empty one without a checkpoint."""
         return read_meta(self.start_from) if self.start_from else CheckpointMeta(0)
 
-    def read_start_step(self) -> int:
-        """Returns the step of `start_from`, or 0 without a checkpoint."""
-        return self.read_start().step
-
     def read_window_start(self) -> "WindowStart":
         """Returns where to start reading the data when resuming from `start_from`."""
         from raylm.data.batching.sampler import WindowStart

@@ -29,7 +29,7 @@ from raylm.runs.run_dir import RunDir
 from raylm.storage.absolute_paths import make_path_absolute
 from raylm.storage.filesystem import as_data_error
 from raylm.storage.probe import open_probe, use_probe
-from raylm.storage.remote_path import AnyPath, parse_path, to_location
+from raylm.storage.remote_path import AnyPath, to_location
 from raylm.training.checks.cluster import find_missing
 from raylm.training.launch.export_task import call_on_worker, run_export, wait_for_output, wait_for_worker_nodes
 
@@ -49,7 +49,7 @@ def export_run(
 ) -> ExportResult:
     """Exports one of a run's checkpoints. See `raylm.export` for the settings."""
     if output:
-        output = parse_path(to_location(output))  # other nodes need an absolute path
+        output = output.resolve()  # other nodes need an absolute path
         check_output_folder(output)
     if step is None:
         step = find_exported_step(run.store)
@@ -66,7 +66,7 @@ def export_run(
         result = run_export(config, run, checkpoint, output, stays_here=not has_workers)
     if not output:
         try:
-            update_run_report(run.uri or str(run.path))
+            update_run_report(run.store)
         except Exception as error:  # the report is optional, so not even a bug in it may fail the export
             logger.warning("The model was exported, but the run's report couldn't be updated: %s", error)
     return result
@@ -81,7 +81,7 @@ def run_conversion(convert: Callable[..., T], output: AnyPath, **models: str | o
         if not has_workers:
             return convert(output=output, **names)
         absolute = {key: name and make_path_absolute(name) for key, name in names.items()}
-        work = partial(convert, output=parse_path(to_location(output)), **absolute)
+        work = partial(convert, output=output.resolve(), **absolute)
         remedy = "Run the command again once the cluster has a node with more memory."
         result, events = call_on_worker(partial(_collect_log, work), ClusterConfig(), _show, remedy)
     for event in events:
@@ -103,7 +103,7 @@ def _connect_to_workers(inputs: Iterable[str | None], folder: AnyPath, address: 
             node["NodeID"]: node["NodeManagerHostname"] for node in list_other_nodes() if node["NodeID"] in workers
         }
         unusable = list(find_missing(files, hosts))
-        with as_data_error(str(folder), "written"), open_probe(to_location(folder)) as probe:
+        with as_data_error(folder, "written"), open_probe(folder) as probe:
             if not all(call_on_nodes(hosts, _can_use, probe).values()):
                 unusable.append(str(folder))
         if unusable:

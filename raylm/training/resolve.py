@@ -49,10 +49,10 @@ from raylm.optim.learning_rate import StepNoise, choose_learning_rate
 from raylm.runs.metrics import list_run_metrics
 from raylm.runs.parents import use_links, warn_if_parent_changed
 from raylm.runs.resolve import resolve_model, resolve_models
-from raylm.runs.run_dir import RunDir, locate_run_dir, resolve_storage_uri
+from raylm.runs.run_dir import locate_run
 from raylm.storage.absolute_paths import make_path_absolute, make_yaml_absolute
 from raylm.storage.cache import choose_cache
-from raylm.storage.filesystem import get_scheme
+from raylm.storage.filesystem import get_scheme, resolve_location
 from raylm.storage.remote_path import parse_path
 from raylm.trainer.callbacks.load import load_callback
 from raylm.training.resume.fingerprint import digest_code
@@ -145,7 +145,7 @@ def resolve(
     config = make_paths_absolute(config)
     check_settings(config)
     requested = config
-    run = RunDir(Path(config.run.output), uri=resolve_storage_uri(config))
+    run = locate_run(config)
     if origin := find_origin(config, run):
         config = config.replace({"training.resume": origin})
     earlier = find_resumed_attempt(config, run)
@@ -334,7 +334,7 @@ def make_paths_absolute(config: TrainConfig) -> TrainConfig:
     Raises:
         RunDirError: The location can't be used, such as a relative `output` in a Ray job.
     """
-    run_dir = locate_run_dir(config)
+    run_dir = locate_run(config).path
     if config.training.resume:
         config = use_links(config, run_dir)
     return make_inputs_absolute(config).replace({"run.output": str(run_dir)})
@@ -445,6 +445,4 @@ def _make_dataset_absolute(path: str) -> str:
 
 def _make_checkpoint_absolute(location: str) -> str:
     """Makes a path absolute, even if it doesn't exist. Does not change a URI."""
-    if location == "auto" or get_scheme(location):
-        return location
-    return str(Path(location).expanduser().resolve())
+    return location if location == "auto" else resolve_location(location)

@@ -17,7 +17,8 @@ from raylm.data.snapshots.objects import DataObject, LoadedConfig
 from raylm.errors import CheckpointError
 from raylm.runs.run_dir import RunDir, open_run_dir
 from raylm.storage.endpoints import is_named
-from raylm.storage.filesystem import format_path, get_basename
+from raylm.storage.filesystem import format_path
+from raylm.storage.remote_path import to_location
 from raylm.training.resolve import make_paths_absolute
 from raylm.training.resume.point import find_resumed_attempt, starts_from_other_run
 
@@ -99,7 +100,7 @@ def _find_earlier_snapshot(data_object: DataObject, earlier: DataConfig, current
 
 
 def _find_complete_snapshot(earlier_path: str, run: RunDir) -> str | None:
-    own_path = run.snapshots.locate(get_basename(earlier_path))  # the run directory may have moved
+    own_path = to_location(run.snapshots.locate(earlier_path))  # the run directory may have moved
     paths = [path for path in (own_path, earlier_path) if is_named(path, own_path)]
     return next(filter(is_complete, paths), None)
 
@@ -127,4 +128,4 @@ def _save_rows(data_object: DataObject, earlier_path: str | None, run: RunDir, m
 
 def _discard(snapshot: Snapshot, run: RunDir) -> None:
     if snapshot.is_new:
-        run.snapshots.delete(get_basename(snapshot.path))
+        run.snapshots.delete(snapshot.path)

@@ -47,7 +47,7 @@ class Teacher:
         return [int(request["messages"][-1]["content"]) for request in self.server.requests]
 
     def read_lengths(self) -> list[int]:
-        return [len(line["completion"]) for line in read_output_rows(self.output)]
+        return [len(line["completion"]) for line in read_output_rows(Path(self.output))]
 
 
 @pytest.fixture

@@ -243,7 +243,7 @@ def test_output_in_object_storage(bucket: object, tmp_path: Path, monkeypatch: p
         for batch in list(missing(result_log, [3], 2)):
             result_log.add(batch)
         result_log.finish([0])
-    assert list(read_output_rows(output)) == [row(0, number) for number in range(3)]
+    assert list(read_output_rows(parse_path(output))) == [row(0, number) for number in range(3)]
     with open_on("second") as result_log:
         assert result_log.is_finished
     with pytest.raises(RunDirError, match="has results from a different run"):

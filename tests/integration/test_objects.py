@@ -146,7 +146,7 @@ def test_tasks_save_a_dataset_in_order_even_if_one_is_retried(tmp_path: Path, mo
     dataset = ray.data.from_items(ROWS, override_num_blocks=3).map(die_once)
     assert read_files(save_object(dataset, tmp_path / "ray").parent) == read_files(expected.parent)
     uri = f"s3://data/snapshots?endpoint_override={os.environ['AWS_ENDPOINT_URL']}"  # Ray started without the variable
-    stored = SnapshotFolder(tmp_path, uri).save_object(DataObject("data", 0, dataset, {}))
+    stored = SnapshotFolder(parse_path(uri)).save_object(DataObject("data", 0, dataset, {}))
     assert read_dataset(stored.path) == ROWS
 
 

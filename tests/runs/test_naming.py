@@ -7,7 +7,7 @@ from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.errors import RunDirError
 from raylm.runs.naming import claim_output
-from raylm.runs.run_dir import MARKER, locate_run_dir
+from raylm.runs.run_dir import MARKER, locate_run
 
 NAME = "smollm2-135m-instruct-chats"
 
@@ -23,7 +23,7 @@ def configure(**settings: Any) -> TrainConfig:
 
 def choose(**settings: Any) -> Path:
     with claim_output(configure(**settings)) as config:
-        return locate_run_dir(config)
+        return locate_run(config).path
 
 
 def fill(folder: Path, *names: str) -> None:

@@ -11,7 +11,7 @@ from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.errors import RunDirError
 from raylm.runs.control import STOP_FILE
-from raylm.runs.run_dir import RunDir, begin_run, locate_run_dir, open_run_dir
+from raylm.runs.run_dir import RunDir, begin_run, locate_run, open_run_dir
 from raylm.trainer.supervisor import Request
 from tests.support.history import connect
 
@@ -185,13 +185,13 @@ def test_unwritable_places_and_files(tmp_path: Path) -> None:
 
 
 def test_relative_folders_in_a_job_need_a_storage_path(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    assert locate_run_dir(_config("runs/a")) == Path(os.getcwd()) / "runs/a"
+    assert locate_run(_config("runs/a")).path == Path(os.getcwd()) / "runs/a"
     monkeypatch.setenv("RAY_JOB_CONFIG_JSON_ENV_VAR", "{}")
     with pytest.raises(RunDirError, match="a Ray job runs in a temporary folder"):
-        locate_run_dir(_config("runs/a"))
-    assert locate_run_dir(_config("runs/a", f"storage_path={tmp_path}")) == tmp_path / "runs/a"
+        locate_run(_config("runs/a"))
+    assert locate_run(_config("runs/a", f"storage_path={tmp_path}")).path == tmp_path / "runs/a"
     with pytest.raises(RunDirError, match="is not absolute"):
-        locate_run_dir(_config("runs/a", "run.storage_path=shared"))
+        locate_run(_config("runs/a", "run.storage_path=shared"))
 
 
 @pytest.mark.usefixtures("bucket")

@@ -131,7 +131,7 @@ def test_dataset_folders_and_patterns(store: AnyPath) -> None:
 
 
 def test_snapshots_of_objects_are_reused_and_deleted(store: AnyPath, tmp_path: Path) -> None:
-    folder = SnapshotFolder(store) if isinstance(store, Path) else SnapshotFolder(tmp_path, store.url)
+    folder = SnapshotFolder(store)
     fill(store, "mine/a", ".copying.1/lock")
     first, second = (folder.save_object(DataObject("data", 0, ROWS, {})) for _ in range(2))
     assert (first.is_new, second.is_new) == (True, False)

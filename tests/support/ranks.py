@@ -140,7 +140,7 @@ def train_rank(
     run = RunDir(Path(config.run.output))
     run.path.mkdir(parents=True, exist_ok=True)
     job = WorkerJob(config, run, plan.num_steps, plan.steps_per_epoch, start_from)
-    assert job.read_start_step() == start
+    assert job.read_start().step == start
     data = WorkerData(rows.to_table(), plan)
     if config.data.eval:
         data.evaluation = data.first_window

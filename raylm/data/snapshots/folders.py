@@ -13,6 +13,7 @@ import math
 import os
 import re
 import tempfile
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -23,7 +24,7 @@ from raylm.data.snapshots.objects import DataObject, LoadedConfig
 from raylm.errors import DataError
 from raylm.storage.filesystem import as_data_error, format_path, get_basename, join_url
 from raylm.storage.locks import work_folder
-from raylm.storage.remote_path import delete_path, list_names, parse_path, write_file
+from raylm.storage.remote_path import AnyPath, delete_path, list_names, parse_path, to_location, write_file
 from raylm.stored.reader import Stored
 
 logger = logging.getLogger(__name__)
@@ -51,36 +52,31 @@ class Snapshot:
 
 @dataclass(frozen=True, slots=True)
 class SnapshotFolder:
-    """A folder for snapshots. Any user files in it are left alone.
+    """A folder for snapshots, at an absolute path or in object storage. Any user files in it are left alone."""
 
-    Attributes:
-        path: The local folder, absolute.
-        uri: The folder in object storage, if the snapshots belong there.
-    """
+    path: AnyPath
 
-    path: Path
-    uri: str | None = None
-
-    def locate(self, name: str) -> str:
-        """Returns the path or URL of an entry in the folder."""
-        return join_url(self.uri, name) if self.uri else str(self.path / name)
+    def locate(self, snapshot: str) -> AnyPath:
+        """Returns a snapshot's place in this folder, given its name or its location anywhere."""
+        return self.path / get_basename(snapshot)
 
     def save_object(self, data_object: DataObject, *, max_rows: int | None = None) -> Snapshot:
         """Reads an object once and saves its first `max_rows` rows. On failure, raises DataError and leaves nothing."""
         from raylm.data.snapshots.writer import SnapshotWriter, digest_chunks
 
-        logger.info("saving a copy of the dataset to %s", format_path(self._location))
-        with as_data_error(self._location, "written"), self._open_staging() as staging:
-            writer = SnapshotWriter(self._location, staging)
+        logger.info("saving a copy of the dataset to %s", format_path(str(self.path)))
+        with as_data_error(self.path, "written"), self._open_staging() as staging:
+            writer = SnapshotWriter(to_location(self.path), staging)
             chunks = writer.stage_rows(data_object, max_rows)
             name = f"{data_object.name}-{digest_chunks(chunks)}"
-            snapshot = Snapshot(self.locate(name), is_new=name not in _list_names(self._location))
+            target = self.path / name
+            snapshot = Snapshot(to_location(target), is_new=name not in _list_names(self.path))
             try:
                 files = writer.write_files(data_object, chunks, name)
                 if not is_complete(snapshot.path):
                     if typed := {path: text for chunk in reversed(chunks) for path, text in chunk.typed.items()}:
-                        write_file(parse_path(snapshot.path) / _TYPED, json.dumps(sorted(typed.items())).encode())
-                    write_file(parse_path(snapshot.path) / _MANIFEST, "\n".join(files).encode())
+                        write_file(target / _TYPED, json.dumps(sorted(typed.items())).encode())
+                    write_file(target / _MANIFEST, "\n".join(files).encode())
                 if not is_complete(snapshot.path):
                     problem = f"doesn't match the file list in its {_MANIFEST}."
                     raise DataError(format_path(snapshot.path), problem, "Delete the folder, and try again.")
@@ -97,34 +93,31 @@ class SnapshotFolder:
         Raises:
             DataError: The snapshots can't be deleted.
         """
-        for name in _list_names(self._location):
+        for name in _list_names(self.path):
             if name.startswith(f".{_WORK}."):
                 with self._open_staging():
                     pass
             elif find_digest(name) and name not in unless_named_in:
                 self.delete(name)
 
-    def delete(self, name: str) -> None:
+    def delete(self, snapshot: str) -> None:
         """Deletes a snapshot if it exists. Raises DataError if its files can't be removed."""
-        with as_data_error(self._location, "written"):
-            snapshot = parse_path(self._location) / name
-            if snapshot.is_dir():
-                delete_path(snapshot)
-
-    @property
-    def _location(self) -> str:
-        return self.uri or str(self.path)
+        with as_data_error(self.path, "written"):
+            if (folder := self.locate(snapshot)).is_dir():
+                delete_path(folder)
 
     @contextmanager
     def _open_staging(self) -> Iterator[str]:
         """Yields the name of a new subfolder for incomplete files. Deletes it, and any that killed processes left."""
-        with work_folder(self.path / _WORK) as work:
-            try:
+        if isinstance(self.path, Path):
+            with work_folder(self.path / _WORK) as work:
                 yield work.name
-            finally:
-                if self.uri:  # it belongs to one run, so no other process is using them
-                    for name in fnmatch.filter(_list_names(self.uri), f".{_WORK}.*"):
-                        self.delete(name)
+            return
+        try:
+            yield f".{_WORK}.{time.time_ns()}"
+        finally:  # a bucket has no locks, but the folder belongs to one run, so no other process is using them
+            for name in fnmatch.filter(_list_names(self.path), f".{_WORK}.*"):
+                self.delete(name)
 
 
 def find_digest(path: str) -> str | None:
@@ -212,7 +205,8 @@ def snapshot_for_results(
         yield loaded.config
         return
     path = Path(output).expanduser().absolute()
-    folder = SnapshotFolder(path.with_name(f".{path.name}.{SNAPSHOTS_FOLDER}"))
+    hidden = path.with_name(f".{path.name}.{SNAPSHOTS_FOLDER}")
+    folder = SnapshotFolder(hidden)
     snapshots: dict[DataObject, Path] = {}
     for data_object in loaded.objects:
         saved = folder.save_object(data_object, max_rows=max_rows)
@@ -220,12 +214,12 @@ def snapshot_for_results(
         may_reorder = saved.is_new or (overwrite and not _locate_marker(Path(saved.path)).exists())
         if data_object.is_lazy and may_reorder and (earlier := _find_unfinished(Path(saved.path))):
             logger.info("%s: continuing with the same rows in their earlier order, %s", data_object.where, earlier.name)
-            folder.delete(get_basename(saved.path))
+            folder.delete(saved.path)
             snapshots[data_object] = earlier
         _locate_marker(snapshots[data_object]).touch()
     config = loaded.with_paths({data_object: str(file) for data_object, file in snapshots.items()})
     yield config
-    markers = map(_locate_marker, snapshots.values()) if is_shared else folder.path.glob("*.unfinished")
+    markers = map(_locate_marker, snapshots.values()) if is_shared else hidden.glob("*.unfinished")
     for marker in list(markers):
         marker.unlink(missing_ok=True)
     if not is_shared:
@@ -266,6 +260,6 @@ def _sum_rows(snapshot: str) -> int:
     return sum(int.from_bytes(hashlib.sha256(text.encode()).digest()) for text in texts)
 
 
-def _list_names(folder: str) -> list[str]:
+def _list_names(folder: str | AnyPath) -> list[str]:
     with as_data_error(folder, "read"):
         return list_names(parse_path(folder))

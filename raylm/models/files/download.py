@@ -28,7 +28,7 @@ from raylm.storage.files import get_user_cache
 from raylm.storage.filesystem import ARROW_SCHEMES, format_path, get_scheme
 from raylm.storage.hub_client import locate_repository
 from raylm.storage.locks import lock_file, work_folder
-from raylm.storage.remote_path import RemotePath, copy_file, read_file_version
+from raylm.storage.remote_path import AnyPath, RemotePath, copy_file, parse_path, read_file_version
 from raylm.storage.urls import hide_secrets
 from raylm.utils.activity import poll_activity
 from raylm.utils.formatting import format_gib
@@ -94,6 +94,11 @@ def read_model_version(uri: str) -> str:
     """Returns a digest that changes when any of a model's objects is replaced. Downloads nothing."""
     versions = _list_versions(open_model_uri(uri))
     return _digest({name: version for name, version in versions.items() if not name.endswith(".md")})
+
+
+def parse_model_path(location: str) -> AnyPath:
+    """Returns a model's or adapter's absolute folder, or its place in a bucket. Raises ModelError for other URIs."""
+    return open_model_uri(location) if get_scheme(location) else parse_path(location)
 
 
 def open_model_uri(uri: str) -> RemotePath:

@@ -12,9 +12,8 @@ import shutil
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from raylm.cluster.ray_jobs import suggest_upload
 from raylm.errors import ModelError, RunDirError
@@ -59,16 +58,8 @@ _MODEL_FILES = (
 )
 
 
-@dataclass(frozen=True, slots=True)
-class ModelLocation:
-    """The resolved `model.path`: a Hub ID, a URI, or a folder's absolute path."""
-
-    kind: Literal["hub", "uri", "folder"]
-    path: str
-
-
-def locate_model(path: str, *, needs_weights: bool = True) -> ModelLocation:
-    """Resolves `model.path` without loading the model.
+def locate_model(path: str, *, needs_weights: bool = True) -> str:
+    """Returns `model.path` as a Hub ID, a URI, or a folder's absolute path, without loading the model.
 
     Args:
         needs_weights: False also accepts a folder with only the configuration and the tokenizer.
@@ -79,11 +70,11 @@ def locate_model(path: str, *, needs_weights: bool = True) -> ModelLocation:
     if get_scheme(path):
         remote = open_model_uri(path)
         _check_folder(remote, needs_weights=needs_weights)
-        return ModelLocation("uri", remote.url)
+        return remote.url
     local = to_local_path(path)
     if local.is_dir():
         _check_folder(local, needs_weights=needs_weights)
-        return ModelLocation("folder", str(local.resolve()))
+        return str(local.resolve())
     if local.is_file():
         raise ModelError(path, "is a file, not a folder.", "Use a Hub ID or a model folder.")
     if path.startswith((".", "/", "~")) or path.count("/") > 1:
@@ -92,7 +83,7 @@ def locate_model(path: str, *, needs_weights: bool = True) -> ModelLocation:
     if path.startswith(_RUNS):  # without this check, the Hub would be asked, which takes long
         remedy = suggest_upload(path) or "Run `raylm runs` to list your runs."
         raise ModelError(path, "there is no such file or folder.", remedy)
-    return ModelLocation("hub", path)
+    return path
 
 
 def resolve_model_folder(path: str, *, needs_weights: bool = True) -> str:
@@ -103,7 +94,7 @@ def resolve_model_folder(path: str, *, needs_weights: bool = True) -> str:
     """
     if get_scheme(path) and not needs_weights:  # saves requests: `fetch_model` checks the small files
         return open_model_uri(path).url
-    return locate_model(path, needs_weights=needs_weights).path
+    return locate_model(path, needs_weights=needs_weights)
 
 
 def resolve_local_model(path: str, revision: str | None = None) -> str:
@@ -246,7 +237,7 @@ def read_json(file: AnyPath) -> dict[str, Any]:
     return content
 
 
-def is_adapter(folder: str) -> bool:
+def is_adapter(folder: str | AnyPath) -> bool:
     """Returns whether a folder or URI contains a PEFT adapter."""
     return (parse_path(folder) / "adapter_config.json").is_file()
 

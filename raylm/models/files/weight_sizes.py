@@ -1,6 +1,5 @@
 """Measures a model's weight files without downloading them."""
 
-from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 
@@ -10,6 +9,7 @@ from raylm.models.files.hub_snapshot import INDEX_FILE
 from raylm.storage.filesystem import get_scheme
 from raylm.storage.hub_client import ask_for_commit
 from raylm.storage.urls import HUB_TIMEOUT_S
+from raylm.utils.threads import map_in_threads
 
 
 def read_weight_sizes(model: str, revision: str | None = None) -> dict[Path, int]:
@@ -29,9 +29,8 @@ def read_weight_sizes(model: str, revision: str | None = None) -> dict[Path, int
         return {folder / name: (folder / name).stat().st_size for name in names}
     ask_for_commit(model, "model", folder.name, is_needed=False)  # fails at once during an outage
     urls = [hf_hub_url(model, name, revision=folder.name) for name in names]  # a mirror's file list may have no sizes
-    with ThreadPoolExecutor() as pool:
-        files = pool.map(partial(get_hf_file_metadata, timeout=HUB_TIMEOUT_S), urls)
-        return {folder.parents[1] / f"blobs/{file.etag}": file.size or 0 for file in files}  # commits share blobs
+    files = map_in_threads(partial(get_hf_file_metadata, timeout=HUB_TIMEOUT_S), urls)
+    return {folder.parents[1] / f"blobs/{file.etag}": file.size or 0 for file in files}  # commits share blobs
 
 
 def name_weight_files(folder: Path) -> list[str]:

@@ -17,13 +17,12 @@ from typing import Any, BinaryIO
 from raylm.cluster.ray_jobs import suggest_upload
 from raylm.config.trainer import LoraConfig
 from raylm.errors import ModelError
-from raylm.models.files.download import open_model_uri
+from raylm.models.files.download import parse_model_path
 from raylm.models.files.folder import read_config_json
 from raylm.models.lora.names import NON_TEXT, get_pattern_value, match_roots, rename, translate_adapter
 from raylm.models.sizes import has_experts
 from raylm.storage.files import LFS_POINTER, LFS_START, is_lfs_pointer
-from raylm.storage.filesystem import get_scheme
-from raylm.storage.remote_path import AnyPath, parse_path, read_file_size, to_location
+from raylm.storage.remote_path import AnyPath, read_file_size, to_location
 from raylm.storage.safetensors_header import parse_header
 from raylm.utils.patterns import matches_name_parts
 
@@ -101,11 +100,6 @@ def read_shapes(stream: BinaryIO, where: str, *, num_bytes: int | None = None) -
         raise ModelError(where, f"{WEIGHTS_FILE} is not a complete safetensors file.", _COPY) from None
 
 
-def locate_adapter(adapter: str) -> AnyPath:
-    """Returns an adapter's absolute folder, or its place in object storage. Raises ModelError for other URIs."""
-    return open_model_uri(adapter) if get_scheme(adapter) else parse_path(adapter)
-
-
 def read_adapter(folder: AnyPath, where: str) -> tuple[dict[str, Any], dict[str, Shape]]:
     """Returns an adapter's configuration and tensor shapes.
 
@@ -136,7 +130,7 @@ def check_adapter_folder(folder: str, model: str) -> int:
     Raises:
         ModelError: vLLM can't serve it.
     """
-    config, shapes = read_adapter(locate_adapter(folder), folder)
+    config, shapes = read_adapter(parse_model_path(folder), folder)
     return check_servable(config, shapes, folder, linear=read_linear_shapes(model))
 
 
@@ -147,7 +141,7 @@ def adopt_adapter_settings(config: LoraConfig) -> LoraConfig:
         ModelError: raylm cannot train the adapter, or a setting contradicts it.
     """
     assert config.adapter is not None
-    folder = locate_adapter(config.adapter)
+    folder = parse_model_path(config.adapter)
     where = f"lora.adapter={config.adapter}"
     adapter_config, shapes = read_adapter(folder, where)
     _check_trainable(adapter_config, shapes, where)

@@ -1,7 +1,6 @@
 """Checks the configured adapters before an engine starts, and returns vLLM's settings for them."""
 
 import logging
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass
 from itertools import compress
@@ -24,12 +23,12 @@ from raylm.serving.lora.store import AdapterStore
 from raylm.serving.templates import describe_image_mismatch, describe_template_mismatch
 from raylm.storage.filesystem import describe_io_error, format_path
 from raylm.storage.remote_path import parse_path, to_location
+from raylm.utils.threads import map_in_threads
 
 logger = logging.getLogger(__name__)
 
 DEFAULT_RANK = 64
 """Rank to reserve memory for when there are no adapters at startup. Also the minimum for a folder of runs."""
-_NUM_READER_THREADS = 16
 _CONFLICTING_ENGINE_KEYS = {
     "enable_lora": "Remove it: adapter and adapters set it.",
     "max_lora_rank": "Set max_lora_rank instead.",
@@ -105,15 +104,14 @@ def resolve_adapters(args: ModelArgs) -> ResolvedAdapters:
 
     where = f"adapters {format_path(str(args.adapter or args.adapters))}"
     try:
-        with ThreadPoolExecutor(_NUM_READER_THREADS) as pool:
-            all_names = store.list_names()
-            runs = set(compress(all_names, pool.map(store.is_run, all_names)))
-            names = [name for name in all_names if name not in runs]
-            run_ranks = list(filter(None, pool.map(find_run_rank, runs)))
-            results = list(pool.map(get_rank_or_error, names))
-            servable = [name for name, result in zip(names, results, strict=True) if isinstance(result, int)]
-            list(pool.map(lambda name: store.check_base(name, base), servable))
-            records = list(pool.map(store.read_record, names))
+        all_names = store.list_names()
+        runs = set(compress(all_names, map_in_threads(store.is_run, all_names)))
+        names = [name for name in all_names if name not in runs]
+        run_ranks = list(filter(None, map_in_threads(find_run_rank, runs)))
+        results = list(map_in_threads(get_rank_or_error, names))
+        servable = [name for name, result in zip(names, results, strict=True) if isinstance(result, int)]
+        list(map_in_threads(lambda name: store.check_base(name, base), servable))
+        records = list(map_in_threads(store.read_record, names))
     except OSError as error:
         remedy = "Use a PEFT adapter folder, or a folder that contains several."
         raise ServingError(where, f"cannot be read: {describe_io_error(error)}.", remedy) from None

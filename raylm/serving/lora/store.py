@@ -26,13 +26,8 @@ from raylm.models.lora.files import (
     read_shapes,
 )
 from raylm.runs.run_dir import MARKER
-from raylm.storage.filesystem import (
-    ARROW_SCHEMES,
-    format_path,
-    get_object_key,
-    get_scheme,
-)
-from raylm.storage.remote_path import AnyPath, RemotePath, copy_file, read_file_size, read_file_version
+from raylm.storage.filesystem import ARROW_SCHEMES, format_path, get_object_key, get_scheme
+from raylm.storage.remote_path import AnyPath, RemotePath, copy_file, parse_as_given, read_file_size, read_file_version
 
 _VALID_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,127}")
 _FILES = (CONFIG_FILE, WEIGHTS_FILE)
@@ -60,10 +55,7 @@ class AdapterStore:
             remedy = f"Use a folder, or a URI with one of these schemes: {', '.join(ARROW_SCHEMES)}."
             raise ServingError(format_path(location), problem, remedy)
         self._location = location if scheme else str(Path(location).expanduser().absolute())
-        self._single_folder = ""
-        if is_single:
-            path = get_object_key(location) if scheme else self._location
-            self._single_folder = path.rstrip("/").rpartition("/")[2]
+        self._single_folder = Path(get_object_key(self._location)).name if is_single else ""
         self.cache_ttl_s = 5.0 if scheme else 1.0
         """Seconds to cache storage lookups."""
         if is_single and not _VALID_NAME.fullmatch(self._single_folder):
@@ -149,7 +141,7 @@ class AdapterStore:
     @cached_property
     def _root(self) -> AnyPath:
         """The folder that contains the adapter folders. Symlinks aren't resolved, since they may be repointed later."""
-        path = RemotePath.from_url(self._location) if get_scheme(self._location) else Path(self._location)
+        path = parse_as_given(self._location)
         return path.parent if self._single_folder else path
 
     @cached_property

@@ -17,7 +17,7 @@ from raylm.config.names import read_marked
 from raylm.config.train import TrainConfig
 from raylm.data.files.readers import find_readable_files
 from raylm.errors import ClusterError, RaylmError, join_names
-from raylm.runs.run_dir import RunDir, resolve_storage_uri
+from raylm.runs.run_dir import RunDir, locate_run
 from raylm.storage.filesystem import ARROW_SCHEMES, get_scheme
 from raylm.storage.probe import describe_missing_variables, open_probe, use_probe
 from raylm.trainer.job import Resources
@@ -46,7 +46,7 @@ def check_trial_nodes(configs: Sequence[TrainConfig], resources: Resources, scra
     Args:
         scratch: A new folder in the sweep's `output`.
     """
-    is_stored = bool(resolve_storage_uri(configs[0]))
+    is_stored = bool(locate_run(configs[0]).uri)
     files = []
     for config in configs:
         check_device(config, on_gpu=resources.use_gpu)
@@ -90,7 +90,7 @@ def check_device(config: TrainConfig, *, on_gpu: bool) -> None:
 
 def check_nodes(config: TrainConfig, hosts: Mapping[str, str]) -> None:
     """Raises ClusterError if a node's versions differ from the driver's, or it can't use the run's object storage."""
-    uri = resolve_storage_uri(config)
+    uri = locate_run(config).uri
     sources = (*config.data.train, *config.data.eval)
     urls = [source.path for source in sources if get_scheme(source.path) in ARROW_SCHEMES]
     variables = list(os.environ)

@@ -245,7 +245,7 @@ def prepare_data(
     num_rows = format_count(len(np.unique(eval_table.rows)), "row")
     logger.info("%s", format_labeled([("validation", f"{num_rows}, held out from the data")]))
     if config.objective.spec.row_kind in (SUPERVISED, PAIRS, PROMPTS):
-        _write_held_out(config, data, held_out, eval_table, folder / HELD_OUT_FILE)
+        _write_held_out(data, held_out, eval_table, folder / HELD_OUT_FILE)
     one_set = replace(eval_table.weights, sources=np.zeros_like(eval_table.weights.sources))
     return _add_evaluation(config, data, replace(eval_table, weights=one_set))
 
@@ -319,9 +319,7 @@ def _report_missing_validation_set(config: TrainConfig) -> None:
     logger.warning("data.eval_ratio %s This run has no validation set. %s", problem, remedy)
 
 
-def _write_held_out(
-    config: TrainConfig, data: PreparedData, held_out: HeldOutRows, table: TokenTable, file: Path
-) -> None:
+def _write_held_out(data: PreparedData, held_out: HeldOutRows, table: TokenTable, file: Path) -> None:
     """Saves the evaluated rows as text, so that any model can be scored on them. If there are too many, it keeps the
     rows with the lowest hashes."""
     keys, first_sequences = np.unique(table.row_keys, return_index=True)

@@ -201,7 +201,7 @@ def _export_in_task(
     if output:
         check_uploads(output)  # this node has its own credentials
     with ExitStack() as stack, open_channel(supervisor) as channel:
-        local = stack.enter_context(open_existing_run(run.uri or run.path, _CARD_FILES))
+        local = stack.enter_context(open_existing_run(run.store, _CARD_FILES))
         here = replace(run, path=local.path) if run.uri else run
         return _export_here(config, here, checkpoint, output, channel.send, is_driver=False)
 

@@ -24,7 +24,7 @@ from raylm.runs.run_dir import RunDir, describe_existing_result, dump_stored_set
 from raylm.runs.storage import restore_history
 from raylm.runs.untrusted import check_locations
 from raylm.storage.filesystem import format_path, get_scheme, join_url
-from raylm.storage.remote_path import AnyPath, parse_path, to_location
+from raylm.storage.remote_path import AnyPath, parse_path
 from raylm.storage.urls import hide_secrets
 from raylm.utils.display import shorten_paths
 from raylm.utils.formatting import quote_argument
@@ -101,7 +101,7 @@ def starts_from_other_run(config: TrainConfig, run: RunDir) -> bool:
     resume = config.training.resume
     if resume is None or resume == "auto":
         return False
-    return parse_path(resume).parent != parse_path(to_location(run.checkpoints))
+    return parse_path(resume).parent != run.checkpoints.resolve()
 
 
 def find_resume_point(config: TrainConfig, run: RunDir) -> ResumePoint:
@@ -118,7 +118,7 @@ def find_resume_point(config: TrainConfig, run: RunDir) -> ResumePoint:
     if config.training.resume == "auto" and location:
         return _read_resume_point(location)
     newest = find_newest_checkpoint(run.checkpoints) if location else None
-    if newest and parse_path(to_location(newest)) == location:
+    if newest and newest.resolve() == location:
         return _read_resume_point(newest)
     if newest:
         raise CheckpointError(

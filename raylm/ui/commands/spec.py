@@ -103,7 +103,7 @@ def build_spec(config: UiConfig, name: CommandName, run_name: str) -> CommandSpe
 
 def has_chat_model(run: RunDir) -> bool:
     """Returns whether a run has exported a model, or at least an adapter."""
-    return read_export_time(run) is not None or is_adapter(str(run.adapter))
+    return read_export_time(run) is not None or is_adapter(run.adapter)
 
 
 def read_export_time(run: RunDir) -> float | None:

@@ -13,14 +13,14 @@ from transformers import AutoModelForCausalLM
 import raylm
 from raylm.config.shared import ModelConfig
 from raylm.errors import ModelError
-from raylm.models.files.folder import ModelLocation, digest_file, locate_model, resolve_model_folder
+from raylm.models.files.folder import digest_file, locate_model, resolve_model_folder
 from raylm.models.load import load_model
 from tests.support.tiny_model import build_tiny_model
 
 
 def test_hub_ids_and_folders(tiny_model_dir: Path) -> None:
-    assert locate_model("org/name") == ModelLocation("hub", "org/name")
-    assert locate_model(str(tiny_model_dir)) == ModelLocation("folder", str(tiny_model_dir))
+    assert locate_model("org/name") == "org/name"
+    assert locate_model(str(tiny_model_dir)) == str(tiny_model_dir)
     assert resolve_model_folder(str(tiny_model_dir)) == str(tiny_model_dir)
 
 
@@ -42,7 +42,7 @@ def test_a_run_that_does_not_exist_is_no_hub_id(monkeypatch: pytest.MonkeyPatch,
     with pytest.raises(ModelError, match=r"^runs/nope: there is no such file or folder\."):
         locate_model("runs/nope")
     (tmp_path / "org").mkdir()
-    assert locate_model("org/name").kind == "hub"
+    assert locate_model("org/name") == "org/name"
 
 
 def test_folders_without_weights_or_configuration(tmp_path: Path) -> None:
