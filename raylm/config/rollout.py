@@ -12,6 +12,7 @@ from raylm.config.data import wrap_path_in_section
 from raylm.config.engine import check_engine_keys
 from raylm.config.placement import ActorPlacementConfig, NodeSelectionConfig
 from raylm.errors import ConfigError
+from raylm.storage.filesystem import get_scheme
 from raylm.user_code.imports import remove_fingerprint
 
 AUTO_MAX_TOKENS = 1024
@@ -47,7 +48,7 @@ class RewardConfig(ActorPlacementConfig):
     @property
     def is_function(self) -> bool:
         """Whether the source is a function, not a reward model."""
-        return ":" in self.path and "://" not in self.path
+        return ":" in self.path and not get_scheme(self.path)
 
     @property
     def reserved_gpus(self) -> float:

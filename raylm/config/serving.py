@@ -13,6 +13,7 @@ from raylm.config.engine import ENGINE_NAMES, EngineDtype
 from raylm.config.placement import ActorPlacementConfig
 from raylm.config.shared import RopeConfig
 from raylm.config.speculative import SpeculationConfig
+from raylm.storage.filesystem import get_scheme
 
 DEFAULT_APP_NAME = "raylm"
 _HOST_NAME = r"[a-z0-9_][a-z0-9_.-]*|\[[0-9a-f:.]+\]"
@@ -28,7 +29,7 @@ Count = Annotated[int, Field(ge=1)]
 def _make_absolute(location: str) -> str:
     """Returns an absolute path, so that processes with another working directory find it. URIs such as s3://… do
     not change."""
-    return location if "://" in location else os.path.abspath(os.path.expanduser(location))
+    return location if get_scheme(location) else os.path.abspath(os.path.expanduser(location))
 
 
 AbsoluteLocation = Annotated[Location, Field(min_length=1), AfterValidator(_make_absolute)]

@@ -106,7 +106,7 @@ class TrainConfig(BaseConfig):
     def check_run(self) -> Self:
         if self.run.overwrite and self.training.resume:
             raise ValueError("overwrite can't be combined with resume, which needs the old run. Set overwrite=false")
-        if "://" in self.run.output:
+        if get_scheme(self.run.output):
             raise ValueError(
                 "output is a URI in a variable. Write it out, or set storage_path to it and output to a name"
             )

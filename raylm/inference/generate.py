@@ -56,8 +56,7 @@ from raylm.inference.reading import INHERITED_SETTINGS, check_text_files, read_l
 from raylm.inference.result_log import ResultLog
 from raylm.models.files.folder import resolve_model_folder
 from raylm.models.rope import check_lengths
-from raylm.storage.filesystem import format_path, get_scheme
-from raylm.storage.remote_path import parse_path
+from raylm.storage.filesystem import format_path, make_comparable
 from raylm.utils.display import ReadableResult
 from raylm.utils.formatting import format_count
 
@@ -229,14 +228,11 @@ def _read_completions(output: str) -> list[str]:
 
 
 def _check_output_is_no_input(config: GenerateConfig, files: Sequence[SourceFile]) -> None:
-    def normalize(location: str) -> str:
-        return format_path(location).rstrip("/") if get_scheme(location) else str(parse_path(location))
-
-    output = normalize(config.output)
-    if output in [normalize(file.path) for file in files]:
+    output = make_comparable(config.output)
+    if output in [make_comparable(file.path) for file in files]:
         raise ConfigError("output", f"{config.output} is an input file.", "Choose another path.")
     for source in config.data:
-        if output.startswith(f"{normalize(source.path)}/"):
+        if make_comparable(source.path) in output.parents:
             raise ConfigError("output", f"{config.output} is inside the input {source.path}.", "Choose another path.")
 
 

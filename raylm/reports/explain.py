@@ -39,6 +39,7 @@ from raylm.runs.row_log import (
 from raylm.runs.run_dir import CONFIG_FILE, RunDir
 from raylm.runs.storage import open_existing_run
 from raylm.runs.untrusted import check_locations, read_rollout_table, replace_model_trust
+from raylm.storage.filesystem import resolve_location
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
@@ -190,7 +191,7 @@ def _decode_spans(line: dict[str, Any], tokenizer: "PreTrainedTokenizerBase") ->
 
 def _matches_file(name: str, path: str) -> bool:
     """Returns whether a name that the user has typed means a file: its path, or the last parts of its path."""
-    if name and path in (name, str(Path(name).expanduser().resolve())):
+    if name and path in (name, resolve_location(name)):
         return True
     return path.endswith(f"/{os.path.normpath(name)}")
 

@@ -21,6 +21,7 @@ from raylm.runs.events import EVENTS_FILE, read_events, read_start_time
 from raylm.runs.metrics import METRICS_FILE
 from raylm.runs.run_dir import ALIVE_FILE, CONFIG_FILE, FAILURE_FILE
 from raylm.runs.storage import open_existing_run
+from raylm.storage.filesystem import get_scheme
 from raylm.storage.remote_path import AnyPath, to_location
 from raylm.storage.urls import hide_secrets
 from raylm.stored.edits import find_key
@@ -269,7 +270,7 @@ def _find_export(run: AnyPath, final_model: str) -> str | None:
     for folder, file in ((run / "export", "config.json"), (run / "adapter", "adapter_config.json")):
         if (folder / file).is_file():
             return str(hide_secrets(to_location(folder)))
-    return final_model if "://" in final_model else None
+    return final_model if get_scheme(final_model) else None
 
 
 def _describe_state(state: RunState) -> str:

@@ -58,14 +58,14 @@ def update_run_report(location: str | AnyPath, evaluation: RunEvaluation | None 
     with open_existing_run(location) as run:
         if evaluation:
             write_atomically(run.evaluation, evaluation.add_to(read_run_evaluation(run)).model_dump_json())
-        report = write_run_report(run.path, uri=run.uri)
+        report = write_run_report(run)
         if run.uri:
             for file in [run.evaluation, report] if evaluation else [report]:
                 copy_file(file, run.store / file.name)
         return str(run.store / report.name)
 
 
-def write_run_report(run_dir: Path, *, uri: str | None = None) -> Path:
+def write_run_report(run: RunDir) -> Path:
     """Writes report.html into a run directory. The run may have failed or still be running.
 
     Returns:
@@ -74,43 +74,41 @@ def write_run_report(run_dir: Path, *, uri: str | None = None) -> Path:
     Raises:
         RunDirError: The folder is not a run directory.
     """
-    details = render_run_details(run_dir, uri=uri)
-    config = _load_settings(run_dir)
-    name = (config and config.metrics.run_name) or run_dir.name
-    series = read_series(run_dir)
+    details = render_run_details(run)
+    config = _load_settings(run.path)
+    name = (config and config.metrics.run_name) or run.path.name
+    series = read_series(run.path)
     summary = None
     with suppress(RunDirError):  # the curves are still useful if config.yaml is missing or edited
-        summary = summarize_run(run_dir, run_dir)
+        summary = summarize_run(run.path, run.path)
     body = render(
         "reports/report.html.jinja",
         name=name,
-        overview=read_overview(RunDir(run_dir, uri=uri), series),
+        overview=read_overview(run, series),
         summary=summary,
         panels=to_json(build_panels({name: series})).decode(),
         details=details,
     )
-    return write_report(run_dir, f"Run {name}", body, has_charts=True)
+    return write_report(run.path, f"Run {name}", body, has_charts=True)
 
 
-def render_run_details(run_dir: Path, *, linked_name: str = "", uri: str | None = None) -> str:
+def render_run_details(run: RunDir, *, linked_name: str = "") -> str:
     """Returns the HTML of answers, rollouts, outliers, settings, data, checkpoints and hosts.
 
     Args:
         linked_name: The name of the run in `raylm ui`, where steps are buttons.
-        uri: See `RunDir.uri`.
 
     Raises:
         RunDirError: The folder has no run, or one in an unsupported format.
     """
-    run = RunDir(run_dir, uri=uri)
-    if not (uri or (run_dir / MARKER).is_file()) or not (run_dir / CONFIG_FILE).is_file():
+    if not (run.uri or (run.path / MARKER).is_file()) or not (run.path / CONFIG_FILE).is_file():
         raise RunDirError(str(run.store), "contains no run.", "Pass a run directory, such as runs/mine.")
-    check_run_format(run_dir)
-    config = _load_settings(run_dir)
-    events = read_events(run_dir)
-    metrics = read_metrics(run_dir)
+    check_run_format(run.path)
+    config = _load_settings(run.path)
+    events = read_events(run.path)
+    metrics = read_metrics(run.path)
     times = [time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(event["time"])) for event in events]
-    paths = {"data.train": run_dir / SUMMARY_FILE, "data.eval": run_dir / EVAL_SUMMARY_FILE}
+    paths = {"data.train": run.path / SUMMARY_FILE, "data.eval": run.path / EVAL_SUMMARY_FILE}
     steps: dict[int, dict[str, Any]] = {}  # a step can have several lines
     for line in metrics:
         steps.setdefault(line["step"], {}).update(line)
@@ -121,7 +119,7 @@ def render_run_details(run_dir: Path, *, linked_name: str = "", uri: str | None 
         linked_name=linked_name,
         run=run,
         config=config,
-        settings=(run_dir / CONFIG_FILE).read_text(encoding="utf-8"),
+        settings=(run.path / CONFIG_FILE).read_text(encoding="utf-8"),
         changed=_list_changed_settings(config) if config else {},
         started=times[0] if times else None,
         ended=times[-1] if times else None,
@@ -133,13 +131,13 @@ def render_run_details(run_dir: Path, *, linked_name: str = "", uri: str | None 
         evaluation_columns={"step": "step", **{key: key for key in sorted(eval_keys)}},
         evaluation=read_run_evaluation(run),
         quoted_path=quote_argument(run.store),
-        has_held_out_rows=(run_dir / HELD_OUT_FILE).is_file(),
+        has_held_out_rows=(run.path / HELD_OUT_FILE).is_file(),
         rollouts=_read_rollouts(run),
         outlier_rows=_tabulate_outliers(run) if config and not config.objective.is_online else [],
         data={name: DATA_SUMMARY.read(path) for name, path in paths.items() if path.is_file()},
         phases={phase: format_duration(seconds) for phase, seconds in sum_phase_seconds(events, metrics).items()},
         checkpoints=_tabulate_checkpoints(run),
-        hosts=read_hosts(run_dir),
+        hosts=read_hosts(run.path),
         exported_step=record.step if (record := read_record(run.store / run.export.name)) else None,
     )
 

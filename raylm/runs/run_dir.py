@@ -40,7 +40,7 @@ from raylm.runs.parents import PARENT_FOLDERS, use_links, use_originals
 from raylm.runs.settings import add_defaults
 from raylm.storage.cache import CACHE_FOLDER
 from raylm.storage.files import get_user_cache, write_atomically
-from raylm.storage.filesystem import format_path, get_scheme, join_url, resolve_location
+from raylm.storage.filesystem import format_path, get_scheme, join_url, make_comparable
 from raylm.storage.locks import is_locked, lock_file
 from raylm.storage.remote_path import AnyPath, RemotePath, delete_path, to_location, write_file
 from raylm.storage.urls import hide_secrets
@@ -149,12 +149,9 @@ class RunDir:
         """Folder for copies of rows that aren't cached. It exists only while the run is training."""
         return self.path / "copied-rows"
 
-    datasets = _Path(SNAPSHOTS_FOLDER)
-    """Folder with the snapshots of datasets that were Python objects (training/snapshots.py)."""
-
     @property
     def snapshots(self) -> SnapshotFolder:
-        """The folder `datasets`, which is in the object storage if the run has a URI."""
+        """Folder with the snapshots of datasets that were Python objects (training/snapshots.py)."""
         return SnapshotFolder(self.store / SNAPSHOTS_FOLDER)
 
     def find_snapshots(self, config: TrainConfig) -> TrainConfig:
@@ -220,6 +217,7 @@ _NAMES = (
     PIECES_FILE,
     REJECTED_EVAL_FILE,
     REJECTED_FILE,
+    SNAPSHOTS_FOLDER,
     SUMMARY_FILE,
     TRACES_FOLDER,
     "hosts",
@@ -389,9 +387,9 @@ def _check_inputs(config: TrainConfig, run_dir: AnyPath) -> None:
     inputs: list[str | None] = [config.model.path, config.data.template]
     inputs += [source.path for source in sources]
     inputs.append(config.lora.adapter)
-    root = _make_comparable(str(run_dir))
+    root = make_comparable(str(run_dir))
     for name in filter(None, inputs):
-        path = _make_comparable(name)
+        path = make_comparable(name)
         if path.is_relative_to(root):
             first = next(iter(path.relative_to(root).parts), "rollouts")
             if first != SNAPSHOTS_FOLDER and fnmatch.filter(_NAMES, first):  # `begin_run` keeps the ones that it reads
@@ -400,10 +398,6 @@ def _check_inputs(config: TrainConfig, run_dir: AnyPath) -> None:
                     f"contains {format_path(name)}, which this run reads and would delete.",
                     "Choose another output, or move the file.",
                 )
-
-
-def _make_comparable(location: str) -> PurePath:
-    return PurePath(format_path(location)) if get_scheme(location) else Path(location).expanduser().resolve()
 
 
 def describe_existing_result(run: RunDir) -> str | None:
@@ -465,9 +459,8 @@ def begin_run(config: TrainConfig, run: RunDir) -> None:
 def _delete_unread_snapshots(config: TrainConfig, run: RunDir) -> None:
     """Deletes the snapshots of objects that this run does not read. Keeps all if it reads their folder or a pattern."""
     paths = [source.path for source in (*config.data.train, *config.data.eval)]
-    folder = format_path(str(run.snapshots.path.resolve()))
-    other_paths = [resolve_location(path) for path in paths if not find_digest(path)]
-    if not any(path.startswith(folder) for path in other_paths):
+    folder = str(make_comparable(str(run.snapshots.path)))
+    if not any(str(make_comparable(path)).startswith(folder) for path in paths if not find_digest(path)):
         run.snapshots.delete_snapshots(unless_named_in=" ".join(paths))
 
 

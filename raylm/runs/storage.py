@@ -24,7 +24,15 @@ from raylm.runs.ownership import check_claim, write_as_owner
 from raylm.runs.run_dir import HISTORY_NAMES, MARKER, RunDir, clear_working_copy
 from raylm.storage.files import get_user_cache, write_atomically
 from raylm.storage.locks import lock_file, work_folder
-from raylm.storage.remote_path import AnyPath, RemotePath, copy_file, delete_path, parse_path, to_location
+from raylm.storage.remote_path import (
+    AnyPath,
+    RemotePath,
+    copy_file,
+    delete_path,
+    parse_path,
+    read_file_version,
+    to_location,
+)
 from raylm.storage.retries import check_before_writes, fail_fast
 from raylm.utils.threads import map_in_threads
 
@@ -164,6 +172,5 @@ def _list_versions(run: RunDir) -> dict[str, str]:
         for path in (run.path / name, *(run.path / name).rglob("[!.]*")):
             if path.is_file() and not path.is_symlink():
                 with suppress(FileNotFoundError):
-                    status = path.stat()
-                    versions[path.relative_to(run.path).as_posix()] = f"{status.st_size}:{status.st_mtime_ns}"
+                    versions[path.relative_to(run.path).as_posix()] = read_file_version(path)
     return versions

@@ -9,7 +9,7 @@ import time
 from collections.abc import Hashable, Iterator
 from contextlib import contextmanager
 from functools import lru_cache
-from pathlib import Path
+from pathlib import Path, PurePath
 from typing import TYPE_CHECKING, Literal
 from urllib.parse import parse_qsl, urlsplit
 
@@ -58,6 +58,11 @@ def resolve_location(location: str) -> str:
     return location if get_scheme(location) else str(Path(location).expanduser().resolve())
 
 
+def make_comparable(location: str) -> PurePath:
+    """Returns a form that's equal for all spellings of a location, and tells whether one is inside another."""
+    return PurePath(format_path(location) if get_scheme(location) else resolve_location(location))
+
+
 def check_url(path: str) -> None:
     """Raises StorageError if a URL contains a password, or was written by raylm without its query."""
     if has_hidden_part(path):
@@ -83,6 +88,11 @@ def get_suffix(path: str) -> str:
     """Returns the file extension, ignoring compression: `.jsonl` for `a/b.jsonl.gz?x=y`."""
     suffixes = [suffix.lower() for suffix in Path(get_object_key(path)).suffixes]
     return next((suffix for suffix in reversed(suffixes) if suffix not in COMPRESSIONS), "")
+
+
+def get_compression(path: str) -> str | None:
+    """Returns the codec that a file's extension names, or None."""
+    return COMPRESSIONS.get(Path(get_object_key(path)).suffix.lower())
 
 
 def split_url(path: str) -> tuple[str, str, str]:

@@ -9,7 +9,6 @@ OSError, so an outage is never mistaken for a missing or incomplete file.
 import errno
 import fnmatch
 import io
-import itertools
 import os
 import posixpath
 import re
@@ -195,16 +194,6 @@ class RemotePath:
                     file.write(batch)
 
         self._change("written", upload)
-
-    def replace(self, target: "RemotePath") -> None:
-        """Moves the file within its bucket."""
-        tries = itertools.count()
-
-        def move() -> None:
-            if next(tries) == 0 or self._request_info().is_file:  # a try can fail after it has moved the file
-                self._filesystem.move(self._path, target._path)
-
-        target._change("written", move)
 
     def copy_to(self, target: "RemotePath") -> None:
         """Has the storage copy the file within its bucket, in one step. S3 allows that up to 5 GiB."""
@@ -407,7 +396,8 @@ def move_file(source: AnyPath, target: AnyPath) -> None:
     """Moves a file within a disk or bucket. Even after a power loss, the target is never incomplete."""
     if isinstance(source, RemotePath):
         assert isinstance(target, RemotePath)
-        source.replace(target)
+        source.copy_to(target)
+        source.delete()
     else:
         assert isinstance(target, Path)
         flush_to_disk(source)

@@ -6,17 +6,18 @@ from io import RawIOBase
 from typing import TYPE_CHECKING, BinaryIO, cast
 
 from raylm.storage.filesystem import (
+    ARROW_SCHEMES,
     BUFFER_BYTES,
-    COMPRESSIONS,
     CONNECT_S,
     WEB_SCHEMES,
+    as_data_error,
     as_os_error,
     check_url,
-    get_object_key,
+    get_compression,
     get_scheme,
 )
-from raylm.storage.hub_files import HUB_SCHEME, get_commit, open_hub_file
-from raylm.storage.remote_path import RemotePath, parse_path, read_file_version
+from raylm.storage.hub_files import HUB_SCHEME, find_hub_entry, get_commit, open_hub_file
+from raylm.storage.remote_path import RemotePath, parse_path, read_file_size, read_file_version
 
 if TYPE_CHECKING:
     from fsspec import AbstractFileSystem
@@ -82,11 +83,26 @@ def read_version(path: str) -> str:
         return read_file_version(parse_path(path))
 
 
+def find_size(path: str) -> int | None:
+    """Returns a file's size in bytes, or None for a web URL.
+
+    Raises:
+        DataError: A file on disk or in object storage can't be accessed.
+        OSError: A Hub file can't be looked up.
+    """
+    if get_commit(path):
+        return find_hub_entry(path).size
+    if get_scheme(path) not in ("", *ARROW_SCHEMES):
+        return None
+    with as_data_error(path, "read"):
+        return read_file_size(parse_path(path))
+
+
 def _open_web(path: str) -> "AbstractFileSystem":
     import fsspec
     from aiohttp import ClientTimeout
 
     # By default, aiohttp limits a download to five minutes, and decompresses .gz files with a Content-Encoding.
     timeout = ClientTimeout(total=None, sock_connect=CONNECT_S, sock_read=_WEB_SILENCE_S)
-    is_packed = get_object_key(path).lower().endswith(tuple(COMPRESSIONS))
+    is_packed = bool(get_compression(path))
     return fsspec.filesystem(get_scheme(path), client_kwargs={"timeout": timeout, "auto_decompress": not is_packed})

@@ -150,7 +150,7 @@ def report_run(run: RunDir, result: WorkerResult, exported: "ExportResult | None
     """Writes the last event and report.html, and returns the run's result."""
     write_end_event(run, result, model=format_path(exported.export_dir) if exported else None)
     try:
-        write_run_report(run.path, uri=run.uri)
+        write_run_report(run)
     except Exception as error:  # the report is optional, so not even a bug in it may fail a finished run
         logger.warning("The run's report couldn't be written: %s", first_line(error))
     return _read_result(run)

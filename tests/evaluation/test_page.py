@@ -137,7 +137,7 @@ def test_a_bucket_runs_report_marks_an_outdated_verdict(tmp_path: Path, bucket: 
     add_answers_to_run(EvaluateConfig(model="run"), describe_export(working_copy), ANSWERS)
     ExportRecord(step=2).write(tmp_path)
     bucket.upload_file(str(tmp_path / RECORD_FILE), f"run/export/{RECORD_FILE}")
-    report = write_run_report(working_copy, uri="s3://data/run")
+    report = write_run_report(RunDir(working_copy, uri="s3://data/run"))
     assert "exported at step 2 hasn't been evaluated" in Page(report.read_text()).text
 
 

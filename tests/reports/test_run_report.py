@@ -24,6 +24,7 @@ from raylm.runs.events import (
     append_event,
 )
 from raylm.runs.metrics import read_metrics
+from raylm.runs.run_dir import RunDir
 from tests.reports.pages.parsing import Page
 from tests.trainer.support import Rows, make_config, make_plan, run_in_process
 
@@ -76,7 +77,7 @@ def finished(tiny_model_dir: Path, tmp_path: Path) -> Path:
 
 
 def test_a_report_says_what_the_files_of_the_run_say(finished: Path) -> None:
-    page = Page(write_run_report(finished).read_text())
+    page = Page(write_run_report(RunDir(finished)).read_text())
     rows = page.rows()
     lines = list(read_metrics(finished))
     last = [line for line in lines if "train/loss" in line][-1]
@@ -122,23 +123,24 @@ def test_a_run_that_died_is_reported_as_far_as_it_got(tmp_path: Path) -> None:
     base = {"model": {"path": "m"}, "data": {"train": "d"}, "metrics": {"run_name": "a <name>"}}
     (tmp_path / ".raylm-run").touch()
     (tmp_path / "config.yaml").write_text(dump_yaml(load_config(TrainConfig, base)))
-    page = Page(write_run_report(tmp_path).read_text())
+    page = Page(write_run_report(RunDir(tmp_path)).read_text())
     assert "interrupted last phase: starting" in read_words(page)
     assert "Run a <name>" in page.text
     append_event(tmp_path, PhaseStart(Phase.TOKENIZING))
     (tmp_path / "metrics.jsonl").write_text('{"step": 1, "train/loss": 2.0}\n{"step": 2, "tra')
-    page = Page(write_run_report(tmp_path).read_text())
+    page = Page(write_run_report(RunDir(tmp_path)).read_text())
     assert "interrupted last phase: tokenizing" in read_words(page)
     assert page.rows()["training loss, step 1"] == ["2"]
     (tmp_path / "failure.txt").write_text("step 3: is nan")
     assert re.search(
-        "failed last phase: tokenizing .* step 3: is nan", read_words(Page(write_run_report(tmp_path).read_text()))
+        "failed last phase: tokenizing .* step 3: is nan",
+        read_words(Page(write_run_report(RunDir(tmp_path)).read_text())),
     )
     (tmp_path / "config.yaml").write_text("model: {path: m}\nof_the_future: 1\n")
-    page = Page(write_run_report(tmp_path).read_text())
+    page = Page(write_run_report(RunDir(tmp_path)).read_text())
     assert "of_the_future: 1" in page.text
     with pytest.raises(RunDirError, match="contains no run"):
-        write_run_report(tmp_path / "hosts")
+        write_run_report(RunDir(tmp_path / "hosts"))
 
 
 def test_a_report_of_online_training_has_rewards_and_rollouts(tmp_path: Path) -> None:
@@ -157,7 +159,7 @@ def test_a_report_of_online_training_has_rewards_and_rollouts(tmp_path: Path) ->
         for text, r in (("No.", 0.0), ("Yes.", 1.0), ("Failed.", float("nan")))
     ]
     feather.write_feather(pa.Table.from_pylist(rows), tmp_path / "rollouts/batch-000000.feather")
-    page = Page(write_run_report(tmp_path).read_text())
+    page = Page(write_run_report(RunDir(tmp_path)).read_text())
     assert page.rows()["training reward, step 2"] == ["0.5"]
     assert "Say yes. best in step 1 reward 1 Yes. worst in step 1 reward 0 No." in read_words(page)
 
@@ -166,7 +168,7 @@ def test_the_report_of_another_program_is_not_replaced(tmp_path: Path) -> None:
     for name in ("config.yaml", "report.html"):
         (tmp_path / name).write_text("by hand")
     with pytest.raises(RunDirError, match="contains no run"):
-        write_run_report(tmp_path)
+        write_run_report(RunDir(tmp_path))
     assert (tmp_path / "report.html").read_text() == "by hand"
 
 

@@ -127,7 +127,7 @@ def test_rollouts_are_not_unpickled(tmp_path: Path) -> None:
     column = ray.data.extensions.ArrowPythonObjectArray.from_objects([Payload()])
     feather.write_feather(pa.table(dict.fromkeys(ROLLOUT_SCHEMA.names, column)), file)
     with pytest.raises(RunDirError, match="pickled"):
-        write_run_report(run.path)
+        write_run_report(run)
     with pytest.raises(RunDirError, match="pickled"):
         list(_iterate_rollout_rows(run.rollouts))
     assert not (tmp_path / "trace").exists()

@@ -19,12 +19,12 @@ from raylm.storage.files import LFS_POINTER, LFS_START, is_lfs_pointer
 from raylm.storage.filesystem import (
     ARROW_SCHEMES,
     BUFFER_BYTES,
-    COMPRESSIONS,
     WEB_SCHEMES,
     as_data_error,
     as_os_error,
     describe_io_error,
     format_path,
+    get_compression,
     get_object_key,
     get_scheme,
     get_suffix,
@@ -212,7 +212,7 @@ def open_bytes(path: str) -> io.BufferedReader:
     except BaseException:
         stream.close()
         raise
-    compression = COMPRESSIONS.get(Path(get_object_key(path)).suffix.lower())
+    compression = get_compression(path)
     if not compression:
         return stream
     return io.BufferedReader(pa.CompressedInputStream(stream, compression), _DECOMPRESSED_BUFFER_BYTES)

@@ -17,13 +17,13 @@ import numpy as np
 from raylm.data.batching.split import resolve_ratio, select_held_out, select_part
 from raylm.data.dataset import FileDataset
 from raylm.data.detection.resolve import SourceFile
-from raylm.data.streaming.index import find_stored_size
 from raylm.data.streaming.parquet import is_read_in_place
 from raylm.data.streaming.window_reader import WindowReader, split_into_windows
 from raylm.data.streaming.windows import sample_rows
 from raylm.data.tokenization.report import DataReport
 from raylm.data.tokenization.table import TokenTable
 from raylm.storage.filesystem import get_scheme
+from raylm.storage.streams import find_size
 from raylm.utils.formatting import format_count
 from raylm.utils.threads import map_in_threads
 
@@ -124,7 +124,10 @@ def _select_counted_files(dataset: FileDataset) -> tuple[list[SourceFile], list[
     factors = []
     for _, group in groupby(dataset.files, lambda file: file.source):
         files = list(group)
-        sizes = [MAX_COUNTED_BYTES if size is None else size or 1 for size in map_in_threads(find_stored_size, files)]
+        sizes = [
+            MAX_COUNTED_BYTES if size is None else size or 1
+            for size in map_in_threads(find_size, [file.path for file in files])
+        ]
         cost = sum(map(_estimate_cost, files, sizes))
         step = min(len(files), math.ceil(cost / MAX_COUNTED_BYTES))
         chosen = slice(step // 2, None, step)

@@ -39,17 +39,9 @@ from raylm.data.tokenization.raw_tables import RAW_SCHEMA, select_rows
 from raylm.data.tokenization.table import make_row_keys
 from raylm.errors import DataError
 from raylm.storage.cache import Cache, resolve_cache_root
-from raylm.storage.filesystem import (
-    ARROW_SCHEMES,
-    COMPRESSIONS,
-    as_data_error,
-    format_path,
-    get_object_key,
-    get_scheme,
-    get_suffix,
-)
-from raylm.storage.hub_files import download_files, find_hub_entry, get_commit, is_read_from_cache
-from raylm.storage.remote_path import parse_path, read_file_size
+from raylm.storage.filesystem import format_path, get_compression, get_scheme, get_suffix
+from raylm.storage.hub_files import download_files, is_read_from_cache
+from raylm.storage.streams import find_size
 from raylm.storage.text import START_BYTES
 from raylm.utils.keys import compute_key
 from raylm.utils.threads import map_in_threads
@@ -227,7 +219,7 @@ class PieceSource:
         if self._is_parquet(group):
             is_remote = get_scheme(files[0].path) and not is_read_from_cache(files[0].path)
             return [_IndexTask(group, _REMOTE_FOOTER_COST if is_remote else _LOCAL_FOOTER_COST)]
-        sizes = list(map_in_threads(find_stored_size, files))
+        sizes = list(map_in_threads(find_size, [file.path for file in files]))
         if None in sizes:
             return [_IndexTask(group)]
         size = sum(filter(None, sizes))
@@ -350,26 +342,10 @@ def _join_ranges(by_task: Iterable[Sequence[DataPiece]]) -> Iterator[DataPiece]:
 
 
 def _is_plain_json_lines(path: str) -> bool:
-    is_compressed = Path(get_object_key(path)).suffix.lower() in COMPRESSIONS
-    if is_compressed or get_suffix(path) not in (".jsonl", ".ndjson"):
+    if get_compression(path) or get_suffix(path) not in (".jsonl", ".ndjson"):
         return False
     with open_in_place(path, format_path(path)) as stream:
         return has_plain_lines(stream.read(START_BYTES))
-
-
-def find_stored_size(file: SourceFile) -> int | None:
-    """Returns a file's size in bytes, or None for a web URL.
-
-    Raises:
-        DataError: A file on disk or in object storage can't be accessed.
-        OSError: A Hub file can't be looked up.
-    """
-    if get_commit(file.path):
-        return find_hub_entry(file.path).size
-    if get_scheme(file.path) not in ("", *ARROW_SCHEMES):
-        return None
-    with as_data_error(file.path, "read"):
-        return read_file_size(parse_path(file.path))
 
 
 def _read_version(file: SourceFile) -> str:

@@ -106,7 +106,7 @@ def create_router(config: UiConfig, commands: CommandManager) -> APIRouter:
 
     @router.get("/details")
     def show_details(name: str) -> str:
-        return render_run_details(catalog.locate("run", name), linked_name=name)
+        return render_run_details(RunDir(catalog.locate("run", name)), linked_name=name)
 
     @router.get("/outliers")
     def show_outliers(name: str) -> str:

@@ -25,6 +25,7 @@ from raylm.runs.events import (
     append_event,
 )
 from raylm.runs.metrics import read_metrics
+from raylm.runs.run_dir import RunDir
 from raylm.runs.trackers import uploader
 from raylm.runs.trackers.uploader import check_trackers, send_metrics
 from raylm.storage.urls import redact_secrets
@@ -225,7 +226,7 @@ def test_no_secret_is_written(
     with send_metrics(works, run_dir):
         take_steps(run_dir, 0, 3)
         append_event(run_dir, PhaseStart(Phase.DONE))
-    write_run_report(run_dir)
+    write_run_report(RunDir(run_dir))
     assert len(wandb_history(run_dir)) == 3
     monkeypatch.setattr("raylm.runs.trackers.wandb.INIT_TIMEOUT_S", 1.0)
     monkeypatch.setenv("WANDB_BASE_URL", "http://127.0.0.1:9")

@@ -18,6 +18,7 @@ from raylm.data.tokenization.table import SourceWeights
 from raylm.errors import ConfigError, DataError
 from raylm.reports.run_report import write_run_report
 from raylm.runs.checkpoints.layout import list_checkpoints
+from raylm.runs.run_dir import RunDir
 from raylm.trainer.callbacks.base import Run, StepResult
 from raylm.trainer.callbacks.interval import Interval
 from raylm.training.data.datasets import check_validation_sets
@@ -70,7 +71,7 @@ def test_each_evaluation_set_has_a_loss(tiny_model_dir: Path, tmp_path: Path) ->
     counts = [line["eval/loss_tokens"] for line in (one, two)]
     assert both["eval/loss"] == pytest.approx(np.average([one["eval/loss"], two["eval/loss"]], weights=counts))
     (tmp_path / "both" / "config.yaml").write_text("{}")
-    assert "eval/a/loss" in write_run_report(tmp_path / "both").read_text()
+    assert "eval/a/loss" in write_run_report(RunDir(tmp_path / "both")).read_text()
 
 
 def test_validation_goes_through_one_set_after_the_other() -> None:

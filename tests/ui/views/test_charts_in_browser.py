@@ -10,6 +10,7 @@ from playwright.sync_api import Page, expect
 import raylm
 from raylm.reports.pages.charts import MAX_POINTS
 from raylm.reports.run_report import write_run_report
+from raylm.runs.run_dir import RunDir
 from raylm.tuning.ranking import build_ranking
 from raylm.tuning.report import write_sweep_report
 from raylm.tuning.trials import Trial, TrialReport, locate_trial, write_trial
@@ -80,7 +81,7 @@ def test_selected_runs_are_compared_and_their_names_stay_text(tmp_path: Path) ->
 
 
 def test_a_report_draws_its_charts_without_any_request(tmp_path: Path) -> None:
-    report = write_run_report(write_run(tmp_path / "run", [4, 2, float("nan"), 1]))
+    report = write_run_report(RunDir(write_run(tmp_path / "run", [4, 2, float("nan"), 1])))
     with open_page() as page:
         requests: list[str] = []
         page.on("request", lambda request: requests.append(request.url))
