@@ -33,7 +33,7 @@ from raylm.cluster.ray_internals import read_free_resources
 from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.errors import RaylmError, RunDirError, first_line, join_names, last_line
-from raylm.runs.run_dir import locate_run_dir, resolve_storage_uri
+from raylm.runs.run_dir import locate_run
 from raylm.storage.filesystem import get_scheme
 from raylm.storage.probe import describe_missing_variables, open_probe, use_probe
 from raylm.storage.urls import redact_secrets
@@ -97,7 +97,8 @@ class AllReduce:
 def main(settings: Sequence[str]) -> int:
     """Checks all nodes and returns the exit code. settings: the training run's `output` and `run.storage_path`."""
     config = load_config(TrainConfig, {"model": {"path": "any"}, "data": {"train": "any"}}, settings)
-    folder = resolve_storage_uri(config) or str(locate_run_dir(config))
+    run = locate_run(config)
+    folder = run.uri or str(run.path)
     with connect_to_ray(None) as ray:
         nodes = sorted((node for node in ray.nodes() if node["Alive"]), key=lambda node: node["NodeManagerAddress"])
         faults = list(find_unchecked_workers(list_nodes()))
