@@ -30,7 +30,8 @@ import pytest
 
 from raylm.cluster.connection import connect_to_ray
 from raylm.storage import retries
-from raylm.storage.remote_path import AnyPath, RemotePath
+from raylm.storage.paths import AnyPath
+from raylm.storage.remote_path import RemotePath
 from tests.support.conversations import WriteDataset, write_conversations
 from tests.support.fake_hub import FakeHub, cache_placeholders, serve_hub
 from tests.support.processes import hide_gpus, long_temp_dir

@@ -12,7 +12,7 @@ from raylm.cli.arguments import Commands, StoreOnce, add_command
 from raylm.cli.output import show
 from raylm.errors import ConfigError, NotExportedError, suggest_name
 from raylm.runs.best import follow_best
-from raylm.storage.remote_path import parse_as_given, parse_path
+from raylm.storage.paths import parse_as_given, parse_path
 from raylm.utils.display import shorten_paths
 from raylm.utils.formatting import format_percent, quote_argument
 

@@ -17,7 +17,7 @@ from raylm.evaluation.statistics import METRICS, MIN_ROWS
 from raylm.evaluation.training_rows import convert_questions, convert_rows, search_training_rows
 from raylm.models.resolved import Ancestor
 from raylm.storage.filesystem import format_path
-from raylm.storage.remote_path import AnyPath, write_file
+from raylm.storage.paths import AnyPath, write_file
 from raylm.stored.reader import Stored
 
 DUPLICATES_FILE = "near-duplicates.json"

@@ -22,7 +22,7 @@ from raylm.runs.events import read_start_time
 from raylm.runs.outputs import stage_output
 from raylm.runs.run_dir import HELD_OUT_FILE
 from raylm.storage.files import write_atomically
-from raylm.storage.remote_path import AnyPath, parse_path, to_location
+from raylm.storage.paths import AnyPath, parse_path, to_location
 from raylm.stored.reader import Stored
 
 logger = logging.getLogger(__name__)

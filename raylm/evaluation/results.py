@@ -10,7 +10,7 @@ from typing_extensions import TypedDict  # pydantic needs this one before Python
 
 from raylm.errors import DataError
 from raylm.storage.files import write_atomically
-from raylm.storage.remote_path import AnyPath
+from raylm.storage.paths import AnyPath
 from raylm.stored.reader import Stored
 from raylm.utils.keys import compute_key
 

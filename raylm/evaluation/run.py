@@ -47,7 +47,7 @@ from raylm.reports.answers import TaskAnswers
 from raylm.runs.outputs import stage_output
 from raylm.runs.resolve import resolve_models
 from raylm.storage.filesystem import as_data_error, format_path
-from raylm.storage.remote_path import AnyPath, parse_path, to_location
+from raylm.storage.paths import AnyPath, parse_path, to_location
 from raylm.utils.display import ReadableResult, shorten_paths
 from raylm.utils.formatting import escape_controls
 

@@ -24,7 +24,7 @@ from raylm.runs.storage import open_existing_run
 from raylm.runs.untrusted import check_locations
 from raylm.storage.absolute_paths import make_path_absolute
 from raylm.storage.filesystem import get_scheme, join_url, with_key
-from raylm.storage.remote_path import AnyPath
+from raylm.storage.paths import AnyPath
 from raylm.user_code.imports import is_object_name
 from raylm.utils.formatting import quote_argument
 

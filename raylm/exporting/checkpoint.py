@@ -62,7 +62,7 @@ from raylm.runs.run_dir import RunDir, dump_used_settings
 from raylm.runs.storage import store_model
 from raylm.runs.untrusted import check_locations, replace_model_trust
 from raylm.storage.locks import work_folder
-from raylm.storage.remote_path import AnyPath
+from raylm.storage.paths import AnyPath
 from raylm.utils.display import ReadableResult
 
 if TYPE_CHECKING:

@@ -12,7 +12,7 @@ from raylm.exporting.source import resolve_dequantized_folder
 from raylm.models.files.export_record import find_record
 from raylm.runs.outputs import stage_output
 from raylm.runs.resolve import resolve_model
-from raylm.storage.remote_path import AnyPath, read_file_size, to_location
+from raylm.storage.paths import AnyPath, read_file_size, to_location
 from raylm.utils.display import ReadableResult
 from raylm.utils.formatting import format_command
 

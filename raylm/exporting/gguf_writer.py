@@ -23,7 +23,7 @@ from raylm.models.rope import get_max_positions, get_original_positions
 from raylm.models.tokenizer import load_tokenizer
 from raylm.runs.outputs import check_uploads
 from raylm.storage.locks import work_folder
-from raylm.storage.remote_path import AnyPath
+from raylm.storage.paths import AnyPath
 
 if TYPE_CHECKING:
     import numpy as np

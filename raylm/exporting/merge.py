@@ -32,7 +32,7 @@ from raylm.models.lora.load import attach_adapter, load_exact_weights, read_peft
 from raylm.models.tokenizer import load_tokenizer
 from raylm.runs.outputs import stage_output
 from raylm.runs.resolve import resolve_model
-from raylm.storage.remote_path import AnyPath, to_location
+from raylm.storage.paths import AnyPath, to_location
 from raylm.utils.display import ReadableResult
 
 if TYPE_CHECKING:

@@ -30,7 +30,7 @@ from raylm.models.template_defaults import remove_default_system
 from raylm.models.tokenizer import load_tokenizer
 from raylm.models.vision import PROCESSOR_FILES, accepts_images
 from raylm.runs.outputs import check_uploads, is_occupied
-from raylm.storage.remote_path import AnyPath
+from raylm.storage.paths import AnyPath
 from raylm.utils.dtypes import DTYPES
 
 if TYPE_CHECKING:

@@ -10,7 +10,8 @@ from typing import TYPE_CHECKING, Any
 
 from raylm.errors import DataError
 from raylm.storage.filesystem import BUFFER_BYTES, format_path, get_scheme
-from raylm.storage.remote_path import AnyPath, RemotePath, move_file, parse_path, to_location
+from raylm.storage.paths import AnyPath, move_file, parse_path, to_location
+from raylm.storage.remote_path import RemotePath
 from raylm.storage.streams import open_object
 from raylm.storage.urls import hide_secrets, to_local_path
 

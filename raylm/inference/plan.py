@@ -28,7 +28,7 @@ from raylm.models.lora.base_model import check_named_base
 from raylm.models.resolved import ResolvedModel
 from raylm.runs.resolve import resolve_model, resolve_models
 from raylm.storage.absolute_paths import make_yaml_absolute
-from raylm.storage.remote_path import to_location
+from raylm.storage.paths import to_location
 from raylm.utils.formatting import quote_argument
 
 MAX_SMALL_REQUESTS = 64

@@ -27,7 +27,7 @@ from raylm.inference.result_state import BATCH, STATE, Totals
 from raylm.runs.outputs import upload_file
 from raylm.storage.files import get_user_cache
 from raylm.storage.locks import lock_file
-from raylm.storage.remote_path import read_file_size, write_file
+from raylm.storage.paths import read_file_size, write_file
 from raylm.storage.urls import is_server_url
 from raylm.utils.formatting import format_count
 from raylm.utils.keys import compute_key

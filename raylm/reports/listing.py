@@ -22,7 +22,7 @@ from raylm.runs.metrics import METRICS_FILE
 from raylm.runs.run_dir import ALIVE_FILE, CONFIG_FILE, FAILURE_FILE
 from raylm.runs.storage import open_existing_run
 from raylm.storage.filesystem import get_scheme
-from raylm.storage.remote_path import AnyPath, to_location
+from raylm.storage.paths import AnyPath, to_location
 from raylm.storage.urls import hide_secrets
 from raylm.stored.edits import find_key
 from raylm.utils.formatting import align_columns, format_value

@@ -20,7 +20,7 @@ from raylm.runs.resolve import find_exported_step
 from raylm.runs.run_dir import MARKER, RunDir
 from raylm.runs.storage import is_alive, is_working_copy
 from raylm.storage.locks import is_locked
-from raylm.storage.remote_path import AnyPath
+from raylm.storage.paths import AnyPath
 from raylm.utils.formatting import format_duration
 
 LAST_PHASES = (Phase.DONE, Phase.STOPPED)

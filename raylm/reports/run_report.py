@@ -42,7 +42,7 @@ from raylm.runs.run_dir import (
 from raylm.runs.storage import open_existing_run
 from raylm.runs.untrusted import read_rollout_table
 from raylm.storage.files import write_atomically
-from raylm.storage.remote_path import AnyPath, copy_file
+from raylm.storage.paths import AnyPath, copy_file
 from raylm.utils.formatting import format_duration, quote_argument
 
 NUM_OUTLIERS = 5

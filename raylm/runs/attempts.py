@@ -21,7 +21,7 @@ from raylm.models.resolved import Ancestor
 from raylm.runs.changes import MAY_CHANGE, SAME_STEPS, list_setting_changes, matches, normalize_settings
 from raylm.runs.metrics import append_line, read_jsonl
 from raylm.runs.settings import keep_choices, parse_settings
-from raylm.storage.remote_path import AnyPath
+from raylm.storage.paths import AnyPath
 from raylm.storage.urls import hide_secrets
 from raylm.stored.changes import FORMAT
 from raylm.stored.reader import Stored, check_format

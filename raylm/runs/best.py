@@ -4,7 +4,7 @@ import re
 from contextlib import suppress
 from pathlib import Path
 
-from raylm.storage.remote_path import AnyPath, write_file
+from raylm.storage.paths import AnyPath, write_file
 
 BEST = "best"
 _TRIAL = re.compile(r"trials/\d+")

@@ -13,7 +13,7 @@ from time import time as get_unix_time
 from typing import Any
 
 from raylm.runs.metrics import JsonLine, append_line, read_jsonl
-from raylm.storage.remote_path import AnyPath
+from raylm.storage.paths import AnyPath
 from raylm.stored.reader import upgrade
 from raylm.utils.display import ProgressLine
 

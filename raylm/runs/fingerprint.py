@@ -26,7 +26,7 @@ from raylm.models.files.hub_snapshot import INDEX_FILE, find_downloaded_commit, 
 from raylm.models.files.weight_sample import sample_weights
 from raylm.models.lora.files import adopt_adapter_settings
 from raylm.storage.filesystem import get_scheme
-from raylm.storage.remote_path import parse_path
+from raylm.storage.paths import parse_path
 from raylm.storage.urls import hide_secrets
 from raylm.user_code.code_files import find_code_files
 from raylm.user_code.imports import is_object_name

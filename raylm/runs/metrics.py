@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from raylm.config.objective import OBJECTIVES, PROMPTS
 from raylm.config.train import TrainConfig
-from raylm.storage.remote_path import AnyPath
+from raylm.storage.paths import AnyPath
 from raylm.stored.reader import upgrade
 
 if TYPE_CHECKING:

@@ -21,7 +21,8 @@ from raylm.runs.ownership import UPLOAD_PREFIX, explain_takeover, open_staging, 
 from raylm.storage.files import get_user_cache
 from raylm.storage.filesystem import RUN_SCHEMES, format_path, get_scheme
 from raylm.storage.locks import work_folder
-from raylm.storage.remote_path import AnyPath, RemotePath, copy_file, list_names, parse_as_given
+from raylm.storage.paths import AnyPath, copy_file, list_names, parse_as_given
+from raylm.storage.remote_path import RemotePath
 from raylm.storage.retries import check_before_writes
 from raylm.storage.urls import hide_secrets
 from raylm.utils.threads import map_in_threads

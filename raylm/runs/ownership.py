@@ -12,7 +12,8 @@ from contextlib import contextmanager
 from functools import partial
 
 from raylm.errors import TakenOverError
-from raylm.storage.remote_path import AnyPath, RemotePath, delete_path
+from raylm.storage.paths import AnyPath, delete_path
+from raylm.storage.remote_path import RemotePath
 from raylm.storage.retries import check_before_writes
 from raylm.utils.threads import map_in_threads
 

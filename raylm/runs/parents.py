@@ -14,7 +14,7 @@ from raylm.config.train import TrainConfig
 from raylm.models.files.export_record import identify_export, read_record
 from raylm.storage.filesystem import format_path
 from raylm.storage.locks import work_folder
-from raylm.storage.remote_path import AnyPath, delete_path, parse_path
+from raylm.storage.paths import AnyPath, delete_path, parse_path
 from raylm.utils.display import warn_once
 
 logger = logging.getLogger(__name__)

@@ -28,7 +28,7 @@ from raylm.runs.parents import PARENT_FOLDERS
 from raylm.runs.run_dir import MARKER
 from raylm.storage.endpoints import TRUSTED_VARIABLE, is_named
 from raylm.storage.filesystem import format_path, get_basename, get_scheme
-from raylm.storage.remote_path import AnyPath, parse_path, to_location
+from raylm.storage.paths import AnyPath, parse_path, to_location
 from raylm.storage.urls import is_server_url
 from raylm.user_code.imports import is_object_name
 from raylm.utils.display import shorten_paths, warn_once

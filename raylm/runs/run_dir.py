@@ -42,7 +42,8 @@ from raylm.storage.cache import CACHE_FOLDER
 from raylm.storage.files import get_user_cache, write_atomically
 from raylm.storage.filesystem import format_path, get_scheme, join_url, make_comparable
 from raylm.storage.locks import is_locked, lock_file
-from raylm.storage.remote_path import AnyPath, RemotePath, delete_path, to_location, write_file
+from raylm.storage.paths import AnyPath, delete_path, to_location, write_file
+from raylm.storage.remote_path import RemotePath
 from raylm.storage.urls import hide_secrets
 from raylm.stored.changes import FORMAT
 from raylm.stored.edits import find_key

@@ -24,15 +24,8 @@ from raylm.runs.ownership import check_claim, write_as_owner
 from raylm.runs.run_dir import HISTORY_NAMES, MARKER, RunDir, clear_working_copy
 from raylm.storage.files import get_user_cache, write_atomically
 from raylm.storage.locks import lock_file, work_folder
-from raylm.storage.remote_path import (
-    AnyPath,
-    RemotePath,
-    copy_file,
-    delete_path,
-    parse_path,
-    read_file_version,
-    to_location,
-)
+from raylm.storage.paths import AnyPath, copy_file, delete_path, parse_path, read_file_version, to_location
+from raylm.storage.remote_path import RemotePath
 from raylm.storage.retries import check_before_writes, fail_fast
 from raylm.utils.threads import map_in_threads
 

@@ -14,7 +14,7 @@ from raylm.models.remote_code import needs_own_code
 from raylm.runs.run_dir import RunDir
 from raylm.storage.arrow_tables import PICKLES_PROBLEM, has_pickles
 from raylm.storage.endpoints import explain_unnamed, is_named
-from raylm.storage.remote_path import AnyPath, to_location
+from raylm.storage.paths import AnyPath, to_location
 from raylm.utils.formatting import format_command
 
 if TYPE_CHECKING:

@@ -20,7 +20,7 @@ from raylm.models.files.generation_config import list_eos_token_ids
 from raylm.models.image_options import check_image_options
 from raylm.serving.lora.checks import make_lora_options
 from raylm.serving.thinking import make_thinking_options
-from raylm.storage.remote_path import parse_path
+from raylm.storage.paths import parse_path
 
 logger = logging.getLogger(__name__)
 

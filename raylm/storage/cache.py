@@ -15,7 +15,7 @@ from raylm.cluster.ray_jobs import exclude_from_uploads
 from raylm.errors import DataError
 from raylm.storage.files import get_user_cache
 from raylm.storage.filesystem import as_os_error, format_path, get_scheme, join_url, resolve_location
-from raylm.storage.remote_path import AnyPath, delete_path, list_names, parse_path, write_file
+from raylm.storage.paths import AnyPath, delete_path, list_names, parse_path, write_file
 
 logger = logging.getLogger(__name__)
 

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 
 from raylm.errors import StorageError, join_names
-from raylm.storage.remote_path import AnyPath, delete_path, list_names, parse_path, to_location
+from raylm.storage.paths import AnyPath, delete_path, list_names, parse_path, to_location
 from raylm.storage.retries import fail_fast
 
 _DRIVER_FILE = "driver"

@@ -17,7 +17,8 @@ from raylm.storage.filesystem import (
     get_scheme,
 )
 from raylm.storage.hub_files import HUB_SCHEME, find_hub_entry, get_commit, open_hub_file
-from raylm.storage.remote_path import RemotePath, parse_path, read_file_size, read_file_version
+from raylm.storage.paths import parse_path, read_file_size, read_file_version
+from raylm.storage.remote_path import RemotePath
 
 if TYPE_CHECKING:
     from fsspec import AbstractFileSystem

@@ -8,7 +8,7 @@ from typing import Any, Generic, TypeVar
 from pydantic import TypeAdapter
 
 from raylm.errors import FormatError
-from raylm.storage.remote_path import AnyPath
+from raylm.storage.paths import AnyPath
 from raylm.stored.changes import CHANGES, FORMAT, OLDEST_FORMAT
 from raylm.stored.edits import Removed, Renamed, Tree, find_key
 from raylm.version import __version__

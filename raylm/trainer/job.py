@@ -10,7 +10,7 @@ from raylm.config.train import TrainConfig
 from raylm.runs.attempts import Attempt
 from raylm.runs.checkpoints.layout import CheckpointMeta, read_meta
 from raylm.runs.run_dir import RunDir
-from raylm.storage.remote_path import AnyPath
+from raylm.storage.paths import AnyPath
 
 if TYPE_CHECKING:
     from raylm.data.batching.sampler import WindowStart

@@ -28,8 +28,8 @@ from raylm.runs.resolve import find_exported_step, resolve_model
 from raylm.runs.run_dir import RunDir
 from raylm.storage.absolute_paths import make_path_absolute
 from raylm.storage.filesystem import as_data_error
+from raylm.storage.paths import AnyPath, to_location
 from raylm.storage.probe import open_probe, use_probe
-from raylm.storage.remote_path import AnyPath, to_location
 from raylm.training.checks.cluster import find_missing
 from raylm.training.launch.export_task import call_on_worker, run_export, wait_for_output, wait_for_worker_nodes
 

@@ -53,7 +53,7 @@ from raylm.runs.run_dir import locate_run
 from raylm.storage.absolute_paths import make_path_absolute, make_yaml_absolute
 from raylm.storage.cache import choose_cache
 from raylm.storage.filesystem import get_scheme, resolve_location
-from raylm.storage.remote_path import parse_path
+from raylm.storage.paths import parse_path
 from raylm.trainer.callbacks.load import load_callback
 from raylm.training.resume.fingerprint import digest_code
 from raylm.training.resume.pins import HubPins

@@ -21,7 +21,7 @@ from raylm.runs.events import AttemptEnd, Phase, append_event, parse_event, read
 from raylm.runs.metrics import read_latest_metrics, read_metrics, read_metrics_dataframe
 from raylm.runs.run_dir import CONFIG_FILE, SUMMARY_FILE, RunDir
 from raylm.storage.filesystem import format_path, get_scheme
-from raylm.storage.remote_path import AnyPath, delete_path, parse_path, to_location
+from raylm.storage.paths import AnyPath, delete_path, parse_path, to_location
 from raylm.storage.urls import hide_secrets
 from raylm.trainer.job import WorkerResult
 from raylm.training.resume.point import format_output

@@ -18,7 +18,7 @@ from raylm.errors import CheckpointError
 from raylm.runs.run_dir import RunDir, open_run_dir
 from raylm.storage.endpoints import is_named
 from raylm.storage.filesystem import format_path
-from raylm.storage.remote_path import to_location
+from raylm.storage.paths import to_location
 from raylm.training.resolve import make_paths_absolute
 from raylm.training.resume.point import find_resumed_attempt, starts_from_other_run
 

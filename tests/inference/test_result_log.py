@@ -21,7 +21,7 @@ from raylm.inference.batches import split_into_batches
 from raylm.inference.fingerprint import describe_fingerprint_changes, fingerprint_inference
 from raylm.inference.output import check_output, read_output_rows, write_output
 from raylm.inference.result_log import ResultLog
-from raylm.storage.remote_path import parse_path
+from raylm.storage.paths import parse_path
 
 pytestmark = pytest.mark.integration
 

@@ -13,7 +13,8 @@ import pytest
 import raylm
 from raylm.runs.attempts import read_attempts
 from raylm.runs.metrics import read_metrics
-from raylm.storage.remote_path import AnyPath, RemotePath, copy_file, list_names
+from raylm.storage.paths import AnyPath, copy_file, list_names
+from raylm.storage.remote_path import RemotePath
 from tests.support import in_process
 from tests.support.conversations import PAIRS, write_conversations
 from tests.support.settings import PLAIN_FULL

@@ -17,7 +17,7 @@ from raylm.data.snapshots.folders import SnapshotFolder
 from raylm.data.snapshots.objects import DataObject
 from raylm.errors import CheckpointError, ConfigError, DataError
 from raylm.runs.metrics import read_metrics
-from raylm.storage.remote_path import parse_path
+from raylm.storage.paths import parse_path
 from tests.support import in_process
 from tests.support.conversations import PAIRS
 from tests.support.settings import PLAIN_FULL

@@ -19,7 +19,7 @@ from raylm.errors import ConfigError, ModelError
 from raylm.inference.generate import check_generation
 from raylm.serving.lora.store import AdapterStore
 from raylm.serving.plan import plan_server
-from raylm.storage.remote_path import parse_path
+from raylm.storage.paths import parse_path
 from raylm.training.resolve import resolve
 from tests.support import in_process
 from tests.support.conversations import PAIRS, write_conversations

@@ -15,7 +15,7 @@ from raylm.models.resolved import ResolvedModel
 from raylm.runs import outputs
 from raylm.runs.outputs import parse_output, stage_output
 from raylm.storage.files import get_user_cache
-from raylm.storage.remote_path import AnyPath, copy_file, list_names, parse_path
+from raylm.storage.paths import AnyPath, copy_file, list_names, parse_path
 from tests.support.in_process import train
 from tests.support.stages import configure_sft
 

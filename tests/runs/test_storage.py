@@ -24,7 +24,8 @@ from raylm.runs.checkpoints import shard
 from raylm.runs.metrics import read_metrics
 from raylm.runs.run_dir import RunDir
 from raylm.runs.storage import store_model
-from raylm.storage.remote_path import AnyPath, RemotePath, delete_path, parse_path
+from raylm.storage.paths import AnyPath, delete_path, parse_path
+from raylm.storage.remote_path import RemotePath
 from raylm.trainer.callbacks.heartbeat import Heartbeat
 from raylm.training.callbacks import Callback, Run, StepResult
 from raylm.training.result import TrainResult

@@ -10,7 +10,7 @@ import pytest
 from raylm.config.shared import RunConfig
 from raylm.errors import DataError
 from raylm.storage.cache import Cache, choose_cache, resolve_cache_root
-from raylm.storage.remote_path import AnyPath, to_location
+from raylm.storage.paths import AnyPath, to_location
 from tests.data.remote_support import SECRET
 from tests.data.support import at_once
 

@@ -3,8 +3,8 @@
 import pytest
 
 from raylm.errors import StorageError
+from raylm.storage.paths import AnyPath, list_names, parse_path, to_location
 from raylm.storage.probe import open_probe, use_probe
-from raylm.storage.remote_path import AnyPath, list_names, parse_path, to_location
 
 
 def test_only_the_users_files_remain_even_after_a_failure(store: AnyPath) -> None:

@@ -18,9 +18,8 @@ from raylm.runs.checkpoints.state import TensorRange
 from raylm.runs.checkpoints.writer import CheckpointWriter
 from raylm.runs.run_dir import delete_run
 from raylm.serving.lora.store import AdapterStore
-from raylm.storage.remote_path import (
+from raylm.storage.paths import (
     AnyPath,
-    RemotePath,
     copy_file,
     delete_path,
     list_names,
@@ -31,6 +30,7 @@ from raylm.storage.remote_path import (
     to_location,
     write_file,
 )
+from raylm.storage.remote_path import RemotePath
 from tests.data.remote_support import FORMATS, LINES, ROWS, paths, read, values_of
 from tests.support.source_files import FILES, ROOT
 
@@ -84,7 +84,8 @@ def test_a_missing_file_is_not_found(store: AnyPath) -> None:
 def test_files_keep_their_bytes(
     store: AnyPath, content: bytes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raylm.storage.remote_path.CHUNK_BYTES", 300_000)
+    for module in ("paths", "remote_path"):
+        monkeypatch.setattr(f"raylm.storage.{module}.CHUNK_BYTES", 300_000)
     (tmp_path / "source").write_bytes(content)
     fill(store, "b.gz")
     version = read_file_version(store / "b.gz")

@@ -25,7 +25,8 @@ from raylm.runs.checkpoints.writer import CheckpointWriter
 from raylm.runs.metrics import read_metrics
 from raylm.runs.outputs import parse_output
 from raylm.storage import filesystem, retries
-from raylm.storage.remote_path import RemotePath, parse_path
+from raylm.storage.paths import parse_path
+from raylm.storage.remote_path import RemotePath
 from raylm.storage.retries import check_before_writes, fail_fast
 from tests.data.remote_support import FORMATS, put
 from tests.data.support import open_windows

@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from raylm.storage.remote_path import AnyPath, copy_file, parse_path
+from raylm.storage.paths import AnyPath, copy_file, parse_path
 
 
 def upload(folder: Path, uri: str) -> AnyPath:

@@ -24,7 +24,7 @@ from raylm.data.snapshots.objects import DataObject, LoadedConfig
 from raylm.errors import DataError
 from raylm.storage.filesystem import as_data_error, format_path, get_basename, join_url
 from raylm.storage.locks import work_folder
-from raylm.storage.remote_path import AnyPath, delete_path, list_names, parse_path, to_location, write_file
+from raylm.storage.paths import AnyPath, delete_path, list_names, parse_path, to_location, write_file
 from raylm.stored.reader import Stored
 
 logger = logging.getLogger(__name__)

@@ -33,7 +33,7 @@ from raylm.data.snapshots.objects import DataObject
 from raylm.data.stages import as_stage, from_values, pack_value, place_work, stream_values
 from raylm.errors import DataError, StorageError, first_line
 from raylm.storage.filesystem import format_path
-from raylm.storage.remote_path import AnyPath, move_file, parse_path
+from raylm.storage.paths import AnyPath, move_file, parse_path
 from raylm.storage.urls import hide_secrets
 
 logger = logging.getLogger(__name__)

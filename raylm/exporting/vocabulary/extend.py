@@ -27,7 +27,7 @@ from raylm.models.tokenizer import load_tokenizer
 from raylm.models.vocabulary import extend_embeddings, read_vocab_size
 from raylm.runs.outputs import parse_output, stage_output
 from raylm.runs.resolve import resolve_models
-from raylm.storage.remote_path import to_location
+from raylm.storage.paths import to_location
 from raylm.utils.display import ReadableResult
 
 logger = logging.getLogger(__name__)

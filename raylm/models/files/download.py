@@ -28,7 +28,8 @@ from raylm.storage.files import get_user_cache
 from raylm.storage.filesystem import ARROW_SCHEMES, format_path, get_scheme
 from raylm.storage.hub_client import locate_repository
 from raylm.storage.locks import lock_file, work_folder
-from raylm.storage.remote_path import AnyPath, RemotePath, copy_file, parse_path, read_file_version
+from raylm.storage.paths import AnyPath, copy_file, parse_path, read_file_version
+from raylm.storage.remote_path import RemotePath
 from raylm.storage.urls import hide_secrets
 from raylm.utils.activity import poll_activity
 from raylm.utils.formatting import format_gib

@@ -29,7 +29,7 @@ from raylm.models.template_defaults import (
 )
 from raylm.storage.files import write_atomically
 from raylm.storage.filesystem import get_basename
-from raylm.storage.remote_path import AnyPath, parse_path
+from raylm.storage.paths import AnyPath, parse_path
 from raylm.stored.reader import Stored
 
 if TYPE_CHECKING:

@@ -24,7 +24,7 @@ from raylm.models.files.licenses import copy_licenses, list_copied_licenses, lis
 from raylm.storage.files import LFS_POINTER, LFS_START, get_user_cache, is_lfs_pointer, write_atomically
 from raylm.storage.filesystem import format_path, get_scheme
 from raylm.storage.locks import is_locked, lock_file, work_folder
-from raylm.storage.remote_path import AnyPath, PathT, parse_path
+from raylm.storage.paths import AnyPath, PathT, parse_path
 from raylm.storage.urls import to_local_path
 from raylm.utils.activity import track
 

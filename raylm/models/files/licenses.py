@@ -9,7 +9,7 @@ import shutil
 from pathlib import Path
 from typing import cast
 
-from raylm.storage.remote_path import AnyPath, PathT
+from raylm.storage.paths import AnyPath, PathT
 
 LICENSE_FILES = ("*LICEN[SC]E*", "[Ll]icen[sc]e*", "NOTICE*", "Notice*", "COPYING*", "USE_POLICY*")
 _RECORD_FILE = "copied_licenses.json"

@@ -21,8 +21,8 @@ from raylm.models.files.hub_snapshot import is_hub_id
 from raylm.models.files.weight_sizes import name_weight_files
 from raylm.storage.filesystem import get_scheme
 from raylm.storage.hub_client import as_connection_error, ask_for_commit, read_range
+from raylm.storage.paths import AnyPath
 from raylm.storage.range_reader import RangeReader
-from raylm.storage.remote_path import AnyPath
 from raylm.storage.safetensors_header import HeaderEntry, parse_header
 from raylm.utils.threads import map_in_threads
 

@@ -13,7 +13,7 @@ from raylm.models.files.folder import locate_model, read_json, resolve_model_fol
 from raylm.models.files.weight_sample import sample_weights
 from raylm.storage.endpoints import explain_unnamed, is_named
 from raylm.storage.filesystem import format_path, get_scheme
-from raylm.storage.remote_path import AnyPath, parse_path
+from raylm.storage.paths import AnyPath, parse_path
 from raylm.stored.reader import Stored
 
 _BASE_WEIGHTS = Stored("base weights", dict[str, list[float]])

@@ -22,7 +22,7 @@ from raylm.models.files.folder import read_config_json
 from raylm.models.lora.names import NON_TEXT, get_pattern_value, match_roots, rename, translate_adapter
 from raylm.models.sizes import has_experts
 from raylm.storage.files import LFS_POINTER, LFS_START, is_lfs_pointer
-from raylm.storage.remote_path import AnyPath, read_file_size, to_location
+from raylm.storage.paths import AnyPath, read_file_size, to_location
 from raylm.storage.safetensors_header import parse_header
 from raylm.utils.patterns import matches_name_parts
 

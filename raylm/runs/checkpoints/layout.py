@@ -16,7 +16,8 @@ from typing import Any, cast
 
 from raylm.errors import CheckpointError, ModelError
 from raylm.runs.attempts import Attempt
-from raylm.storage.remote_path import AnyPath, PathT, RemotePath, to_location
+from raylm.storage.paths import AnyPath, PathT, to_location
+from raylm.storage.remote_path import RemotePath
 from raylm.stored.changes import FORMAT
 from raylm.stored.reader import Stored, check_format
 from raylm.utils.display import shorten_paths

@@ -18,7 +18,8 @@ from torch import Tensor
 from raylm.errors import CheckpointError
 from raylm.runs.checkpoints.layout import CheckpointMeta
 from raylm.runs.checkpoints.shard import ShardReader, get_kind
-from raylm.storage.remote_path import CHUNK_BYTES, AnyPath
+from raylm.storage.paths import AnyPath
+from raylm.storage.remote_path import CHUNK_BYTES
 
 _BUFFER_BYTES = 4 * CHUNK_BYTES
 """Memory for reading ahead in each kind of tensor, divided among the open files."""

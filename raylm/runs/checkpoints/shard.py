@@ -22,7 +22,8 @@ import torch
 from torch import Tensor
 
 from raylm.errors import CheckpointError
-from raylm.storage.remote_path import CHUNK_BYTES, AnyPath, RemotePath
+from raylm.storage.paths import AnyPath
+from raylm.storage.remote_path import CHUNK_BYTES, RemotePath
 from raylm.storage.safetensors_header import encode_header, parse_header
 
 _CHECKED_BYTES = 2**20

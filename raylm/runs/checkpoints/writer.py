@@ -32,7 +32,8 @@ from raylm.runs.checkpoints.layout import (
 )
 from raylm.runs.ownership import publish
 from raylm.storage.files import flush_to_disk
-from raylm.storage.remote_path import AnyPath, RemotePath, delete_path, write_chunks, write_file
+from raylm.storage.paths import AnyPath, delete_path, write_chunks, write_file
+from raylm.storage.remote_path import RemotePath
 from raylm.storage.retries import check_before_writes
 from raylm.utils.threads import map_in_threads
 

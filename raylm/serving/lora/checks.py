@@ -22,7 +22,7 @@ from raylm.runs.resolve import resolve_model
 from raylm.serving.lora.store import AdapterStore
 from raylm.serving.templates import describe_image_mismatch, describe_template_mismatch
 from raylm.storage.filesystem import describe_io_error, format_path
-from raylm.storage.remote_path import parse_path, to_location
+from raylm.storage.paths import parse_path, to_location
 from raylm.utils.threads import map_in_threads
 
 logger = logging.getLogger(__name__)

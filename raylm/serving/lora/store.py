@@ -27,7 +27,8 @@ from raylm.models.lora.files import (
 )
 from raylm.runs.run_dir import MARKER
 from raylm.storage.filesystem import ARROW_SCHEMES, format_path, get_object_key, get_scheme
-from raylm.storage.remote_path import AnyPath, RemotePath, copy_file, parse_as_given, read_file_size, read_file_version
+from raylm.storage.paths import AnyPath, copy_file, parse_as_given, read_file_size, read_file_version
+from raylm.storage.remote_path import RemotePath
 
 _VALID_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,127}")
 _FILES = (CONFIG_FILE, WEIGHTS_FILE)

@@ -7,7 +7,7 @@ from pathlib import Path
 import torch
 
 from raylm.runs.run_dir import TRACES_FOLDER
-from raylm.storage.remote_path import copy_file
+from raylm.storage.paths import copy_file
 from raylm.trainer.callbacks.base import Callback, Run, StepResult
 
 logger = logging.getLogger(__name__)

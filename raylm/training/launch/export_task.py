@@ -30,7 +30,7 @@ from raylm.runs.metrics import METRICS_FILE
 from raylm.runs.outputs import check_uploads, is_occupied, stage_output
 from raylm.runs.run_dir import RunDir
 from raylm.runs.storage import open_existing_run, upload_history
-from raylm.storage.remote_path import AnyPath, to_location
+from raylm.storage.paths import AnyPath, to_location
 from raylm.trainer.channel import open_channel
 from raylm.trainer.job import WorkerJob, WorkerResult
 from raylm.trainer.supervisor import Supervisor

@@ -28,7 +28,7 @@ from raylm.errors import ClusterError, RunDirError, TrainingError
 from raylm.runs.checkpoints.layout import find_newest_checkpoint, find_newest_step
 from raylm.runs.events import Message, Phase, PhaseStart
 from raylm.runs.run_dir import RunDir
-from raylm.storage.remote_path import AnyPath
+from raylm.storage.paths import AnyPath
 from raylm.trainer.channel import Channel, open_channel
 from raylm.trainer.job import Launcher, Resources, WorkerJob, WorkerResult
 from raylm.trainer.supervisor import Request

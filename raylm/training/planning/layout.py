@@ -17,7 +17,7 @@ from raylm.models.structure import unwrap_model
 from raylm.runs.changes import MAY_CHANGE, matches
 from raylm.runs.checkpoints.layout import read_meta
 from raylm.runs.run_dir import RunDir
-from raylm.storage.remote_path import AnyPath
+from raylm.storage.paths import AnyPath
 from raylm.trainer.job import Layout, WorkerJob
 from raylm.trainer.micro_batches import estimate_packing, find_obstacle, make_packing_options
 from raylm.training.checks.disk import find_disk_shortage

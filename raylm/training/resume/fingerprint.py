@@ -30,7 +30,7 @@ from raylm.runs.fingerprint import (
 )
 from raylm.runs.run_dir import PIECES_FILE, RunDir
 from raylm.storage.files import write_atomically
-from raylm.storage.remote_path import AnyPath
+from raylm.storage.paths import AnyPath
 from raylm.stored.reader import Stored
 from raylm.user_code.code_files import find_code_files
 from raylm.utils.keys import compute_key

@@ -24,7 +24,7 @@ from raylm.runs.run_dir import RunDir, describe_existing_result, dump_stored_set
 from raylm.runs.storage import restore_history
 from raylm.runs.untrusted import check_locations
 from raylm.storage.filesystem import format_path, get_scheme, join_url
-from raylm.storage.remote_path import AnyPath, parse_path
+from raylm.storage.paths import AnyPath, parse_path
 from raylm.storage.urls import hide_secrets
 from raylm.utils.display import shorten_paths
 from raylm.utils.formatting import quote_argument

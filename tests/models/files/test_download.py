@@ -12,7 +12,7 @@ from raylm.models.files.download import fetch_model, read_model_version
 from raylm.models.files.folder import locate_model, resolve_local_model
 from raylm.runs.fingerprint import fingerprint_model
 from raylm.runs.resolve import resolve_model
-from raylm.storage.remote_path import AnyPath, copy_file
+from raylm.storage.paths import AnyPath, copy_file
 from tests.support.uploads import upload
 
 URI = "s3://data/base"
