@@ -22,7 +22,7 @@ from raylm.runs.events import read_start_time
 from raylm.runs.outputs import stage_output
 from raylm.runs.run_dir import HELD_OUT_FILE
 from raylm.storage.files import write_atomically
-from raylm.storage.remote_path import AnyPath, parse_path, to_location
+from raylm.storage.paths import AnyPath, parse_path, to_location
 from raylm.stored.reader import Stored
 
 logger = logging.getLogger(__name__)
@@ -125,7 +125,7 @@ def add_evaluation_to_run(
         )
         is_overwritten = read_start_time(run) != model.ancestors[0].started
         if (is_own_folder or not has_users_rows) and not is_overwritten:
-            update_run_report(model.run, evaluation)
+            update_run_report(run, evaluation)
     except Exception as error:  # the run's report is optional, so not even a bug in it may cost the verdict
         logger.warning("The results couldn't be added to the run's own report: %s", error)
 

@@ -9,21 +9,17 @@ OSError, so an outage is never mistaken for a missing or incomplete file.
 import errno
 import fnmatch
 import io
-import itertools
 import os
 import posixpath
 import re
-import shutil
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
-from pathlib import Path
 from typing import TYPE_CHECKING, BinaryIO, Literal, TypeVar, cast
 
-from raylm.errors import DataError, StorageError
-from raylm.storage.files import write_atomically
+from raylm.errors import StorageError
 from raylm.storage.filesystem import (
     ARROW_SCHEMES,
     BUFFER_BYTES,
@@ -36,11 +32,10 @@ from raylm.storage.filesystem import (
     resolve_filesystem,
     with_key,
 )
+from raylm.storage.range_reader import RangeReader
 from raylm.storage.retries import send, write_check
-from raylm.storage.urls import to_local_path
 
 if TYPE_CHECKING:
-    from _typeshed import WriteableBuffer
     from pyarrow import NativeFile
     from pyarrow.fs import FileInfo, FileSystem
 
@@ -71,10 +66,7 @@ class RemotePath:
             raise StorageError(
                 format_path(url), "is not in object storage.", f"Use a folder, or {', '.join(ARROW_SCHEMES)}."
             )
-        try:
-            return cls(with_key(url, get_object_key(url).rstrip("/")), *resolve_filesystem(url))
-        except DataError as error:
-            raise StorageError(error.where, error.problem, error.remedy) from None
+        return cls(with_key(url, get_object_key(url).rstrip("/")), *resolve_filesystem(url))
 
     def __reduce__(self) -> tuple[Callable[[str], "RemotePath"], tuple[str]]:
         return RemotePath.from_url, (self.url,)  # each node connects with its own endpoint and credentials
@@ -107,6 +99,13 @@ class RemotePath:
     def is_symlink(self) -> bool:
         """Returns False: object storage has no links."""
         return False
+
+    def resolve(self) -> "RemotePath":
+        """Returns this path, which is already absolute."""
+        return self
+
+    def mkdir(self, *, parents: bool, exist_ok: bool) -> None:
+        """Does nothing: a folder appears with its first file."""
 
     def glob(self, pattern: str) -> "list[RemotePath]":
         """Returns the entries of this folder whose names match a pattern."""
@@ -191,16 +190,6 @@ class RemotePath:
                     file.write(batch)
 
         self._change("written", upload)
-
-    def replace(self, target: "RemotePath") -> None:
-        """Moves the file within its bucket."""
-        tries = itertools.count()
-
-        def move() -> None:
-            if next(tries) == 0 or self._request_info().is_file:  # a try can fail after it has moved the file
-                self._filesystem.move(self._path, target._path)
-
-        target._change("written", move)
 
     def copy_to(self, target: "RemotePath") -> None:
         """Has the storage copy the file within its bucket, in one step. S3 allows that up to 5 GiB."""
@@ -294,58 +283,32 @@ class RemotePath:
             raise StorageError(str(self), problem, "Check the URI, the credentials and the connection.") from cause
 
 
-class _Reader(io.RawIOBase):
+class _Reader(RangeReader):
     """An open object. After a failure, it's opened again and read from the same position."""
 
     def __init__(self, path: RemotePath, file: "NativeFile") -> None:
+        super().__init__(self._download, file.size())
         self._path = path
         self._file = file
         self._etag = _find_etag(file)
-        self._size: int = file.size()
-        self._position = 0
         self._has_failed = False
-
-    def readable(self) -> bool:
-        return True
-
-    def seekable(self) -> bool:
-        return True
-
-    def seek(self, offset: int, whence: int = io.SEEK_SET) -> int:
-        origins = {io.SEEK_SET: 0, io.SEEK_CUR: self._position, io.SEEK_END: self._size}
-        self._position = max(0, origins[whence] + offset)
-        return self._position
-
-    def read(self, size: int = -1) -> bytes:
-        count = self._size - self._position if size < 0 else min(size, self._size - self._position)
-        if count <= 0:
-            return b""
-        data = send(self._path.url, partial(self._download, count), self._path._request_info)
-        self._position += len(data)
-        return data
-
-    def readall(self) -> bytes:
-        return self.read()
-
-    def readinto(self, buffer: "WriteableBuffer") -> int:
-        target = memoryview(buffer).cast("B")
-        data = self.read(len(target))
-        target[: len(data)] = data
-        return len(data)
 
     def close(self) -> None:
         self._file.close()
         super().close()
 
-    def _download(self, count: int) -> bytes:
+    def _download(self, start: int, stop: int) -> bytes:
+        return send(self._path.url, partial(self._request_range, start, stop), self._path._request_info)
+
+    def _request_range(self, start: int, stop: int) -> bytes:
         if self._has_failed:
             self._file = self._path._request_file()
             if _find_etag(self._file) != self._etag:
                 raise OSError("it was replaced while it was being read")
         self._has_failed = True
-        if self._file.tell() != self._position:  # on Google Cloud, every seek is a request
-            self._file.seek(self._position)
-        data: bytes = self._file.read(count)
+        if self._file.tell() != start:  # on Google Cloud, every seek is a request
+            self._file.seek(start)
+        data: bytes = self._file.read(stop - start)
         self._has_failed = False
         return data
 
@@ -363,97 +326,3 @@ def _join_chunks(chunks: Iterable[bytes | memoryview]) -> Iterator[bytearray]:
             batch = bytearray()
         batch += chunk
     yield batch
-
-
-AnyPath = Path | RemotePath
-PathT = TypeVar("PathT", bound=AnyPath)
-
-
-def parse_path(location: str | Path) -> AnyPath:
-    """Returns a URL as a RemotePath, and anything else as an absolute local path."""
-    if get_scheme(str(location)):
-        return RemotePath.from_url(str(location))
-    return to_local_path(location).resolve()
-
-
-def to_location(path: AnyPath) -> str:
-    """Returns a string for `parse_path`. Unlike `str`, it keeps a URL's options."""
-    return path.url if isinstance(path, RemotePath) else str(path)
-
-
-def read_file_version(file: AnyPath) -> str:
-    """Returns a string that changes when a file is replaced."""
-    if isinstance(file, RemotePath):
-        return file.read_version()
-    status = file.stat()
-    return f"{status.st_size}:{status.st_mtime_ns}"
-
-
-def read_file_size(file: AnyPath) -> int:
-    """Returns a file's size in bytes."""
-    return file.read_size() if isinstance(file, RemotePath) else file.stat().st_size
-
-
-def list_names(folder: AnyPath) -> list[str]:
-    """Returns the sorted names of a folder's entries, or none if it's missing."""
-    try:
-        entries = folder.glob("*") if isinstance(folder, RemotePath) else folder.iterdir()
-        return sorted(entry.name for entry in entries)
-    except FileNotFoundError:
-        return []
-
-
-def make_folder(folder: AnyPath) -> None:
-    """Creates a folder and its parents. In object storage, a folder appears with its first file."""
-    if isinstance(folder, Path):
-        folder.mkdir(parents=True, exist_ok=True)
-
-
-def write_file(file: AnyPath, data: bytes) -> None:
-    """Writes a file so that other processes read either its old or its complete new content."""
-    if isinstance(file, RemotePath):
-        file.write_bytes(data)
-    else:
-        write_atomically(file, data)
-
-
-def write_chunks(file: AnyPath, chunks: Chunks) -> None:
-    """Writes a file that needn't fit in memory."""
-    if isinstance(file, RemotePath):
-        file.write_chunks(chunks)
-    else:
-        with file.open("wb") as stream:
-            stream.writelines(chunks())
-
-
-def move_file(source: AnyPath, target: AnyPath) -> None:
-    """Moves a file within a disk or bucket. Even after a power loss, the target is never incomplete."""
-    if isinstance(source, RemotePath):
-        assert isinstance(target, RemotePath)
-        source.replace(target)
-    else:
-        assert isinstance(target, Path)
-        with source.open("rb") as file:
-            os.fsync(file.fileno())
-        source.replace(target)
-
-
-def copy_file(source: AnyPath, target: AnyPath) -> None:
-    """Uploads, downloads or copies a file."""
-
-    def read_chunks() -> Iterator[bytes]:  # a generator, so that the source isn't blamed for a full disk
-        with source.open("rb") as file:
-            while chunk := file.read(CHUNK_BYTES):
-                yield chunk
-
-    write_chunks(target, read_chunks)
-
-
-def delete_path(path: AnyPath) -> None:
-    """Deletes a file, a link or a folder, if it exists."""
-    if isinstance(path, RemotePath):
-        path.delete()
-    elif path.is_dir() and not path.is_symlink():
-        shutil.rmtree(path)
-    else:
-        path.unlink(missing_ok=True)

@@ -24,7 +24,7 @@ from raylm.runs.checkpoints.layout import find_checkpoint, find_newest_step, lis
 from raylm.runs.run_dir import RunDir, record_locations
 from raylm.storage.files import write_atomically
 from raylm.storage.filesystem import get_scheme
-from raylm.storage.remote_path import delete_path, parse_path, to_location
+from raylm.storage.paths import delete_path, parse_path, to_location
 from raylm.storage.retries import check_before_writes
 from raylm.storage.urls import hide_secrets
 from raylm.trainer.supervisor import TrialReport

@@ -27,7 +27,7 @@ from raylm.runs.control import on_first_signal, warn_if_stop_is_short
 from raylm.runs.run_dir import RunDir
 from raylm.storage.filesystem import get_scheme, join_url
 from raylm.storage.locks import is_locked, work_folder
-from raylm.storage.remote_path import list_names
+from raylm.storage.paths import list_names
 from raylm.storage.urls import hide_secrets
 from raylm.training.checks.cluster import check_trial_nodes
 from raylm.tuning.resources import (

@@ -27,7 +27,7 @@ import pytest
 
 from raylm.cli.entry import main
 from raylm.cluster.connection import connect_to_ray
-from raylm.storage.remote_path import parse_path
+from raylm.storage.paths import parse_path
 from tests.integration.window_support import format_rows, write_mix
 from tests.support.bad_day import DAY_VARIABLE, Day, join_day
 from tests.support.uploads import upload
