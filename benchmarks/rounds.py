@@ -7,6 +7,7 @@ the steps.
 
 import json
 import os
+import signal
 import socket
 import subprocess
 import sys
@@ -16,7 +17,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
-from typing import TextIO, TypeVar
+from typing import Any, TextIO, TypeVar
 
 T = TypeVar("T")
 Step = dict[str, float]
@@ -70,9 +71,10 @@ def compute_rate(steps: Sequence[Step], amount: str) -> float:
 class Side:
     """A running program that waits for its turn. `steps` has all its steps, including the first, which warms up."""
 
-    def __init__(self, name: str, channel: TextIO, log: Path) -> None:
+    def __init__(self, name: str, process: subprocess.Popen[bytes], channel: TextIO, log: Path) -> None:
         """Waits until the program has taken its first step."""
         self._name = name
+        self._process = process
         self._channel = channel
         self._log = log
         self.steps = [self._receive()]
@@ -83,6 +85,18 @@ class Side:
             print(file=self._channel, flush=True)
             self.steps.append(self._receive())
         return self.steps[-count:]
+
+    def ask(self, request: Mapping[str, Any]) -> dict[str, Any]:
+        """Gives the program one turn, in which `end_turn` returns the request. Returns its reply, and suspends it."""
+        self._process.send_signal(signal.SIGCONT)
+        print(json.dumps(request), file=self._channel, flush=True)
+        reply = self._receive()
+        self.suspend()
+        return reply
+
+    def suspend(self) -> None:
+        """Stops the process until the next `ask`, so that its spinning threads can't slow down another side."""
+        self._process.send_signal(signal.SIGSTOP)
 
     def _receive(self) -> Step:
         line = self._channel.readline()
@@ -105,14 +119,14 @@ def start_sides(programs: Mapping[str, Program]) -> Iterator[dict[str, Side]]:
         yield {name: connect() for name, connect in connectors.items()}
 
 
-def end_turn(step: Step) -> None:
-    """Reports a step, and waits for the next turn or the end of the comparison.
+def end_turn(step: Mapping[str, Any]) -> dict[str, Any]:
+    """Reports a step, and waits for the next turn or the end of the comparison. Returns the turn's request, if any.
 
     One process of a program calls it. That can be a Ray worker, which is why a socket is used and not stdin.
     """
     channel = _connect()
     print(json.dumps(step), file=channel, flush=True)
-    channel.readline()
+    return json.loads(channel.readline().strip() or "{}")
 
 
 @cache
@@ -142,16 +156,19 @@ def _run_program(name: str, program: Program, address: Path) -> Iterator[Callabl
             while process.poll() is None:
                 with suppress(TimeoutError):
                     connection = connections.enter_context(listener.accept()[0])
-                    return Side(name, connections.enter_context(connection.makefile("rw")), log)
+                    return Side(name, process, connections.enter_context(connection.makefile("rw")), log)
             raise _describe_failure(name, log)
 
         try:
             yield connect
             connections.close()
+            process.send_signal(signal.SIGCONT)
             if process.wait(_EXIT_TIMEOUT_S):
                 raise _describe_failure(name, log)
         finally:
             process.terminate()
+            process.send_signal(signal.SIGCONT)
+            connections.close()
             process.wait()
 
 

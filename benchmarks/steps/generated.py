@@ -1,14 +1,15 @@
-"""Generated conversations and their tokenizer. Not a benchmark: sft_throughput.py trains on them.
+"""A small Qwen 3.5 with random weights, its tokenizer, and generated conversations to train it on.
 
 The text is random, but the lengths and shared prefixes follow real datasets. Each word is about one token.
 """
 
 import json
-from collections.abc import Callable
-from dataclasses import dataclass
+from collections.abc import Sequence
 from itertools import product
 from pathlib import Path
 from random import Random
+
+from raylm.data.schema import IGNORE_INDEX
 
 VOCAB_SIZE = 2048
 _WORDS = ["".join(letters) for letters in product("bdfghklmnprst", "aeiou", "bdgklmnprst")]
@@ -16,20 +17,6 @@ _MESSAGE_MARKUP_TOKENS = 5
 _CALL_MARKUP_TOKENS = 8
 
 JsonObject = dict[str, object]
-
-
-@dataclass(frozen=True, kw_only=True)
-class Workload:
-    """A dataset of `num_rows` conversations, packed into forward passes of `max_seq_len` tokens."""
-
-    generate_row: Callable[[Random], JsonObject]
-    num_rows: int
-    max_seq_len: int
-
-    def generate_rows(self) -> list[JsonObject]:
-        """Returns the same rows on every call."""
-        rng = Random(0)
-        return [self.generate_row(rng) for _ in range(self.num_rows)]
 
 
 def generate_tool_call(rng: Random) -> JsonObject:
@@ -46,12 +33,13 @@ def generate_tool_call(rng: Random) -> JsonObject:
     return {"messages": messages, "tools": _write_tools(shared, num_tools=2, num_words=80)}
 
 
-def generate_agent_conversation(rng: Random, scale: float = 1.0) -> JsonObject:
-    """Returns 4 to 20 assistant turns: about 7,500 tokens, a little over half of them the shared policy and tool list.
+def generate_agent_conversation(rng: Random) -> JsonObject:
+    """Returns 4 to 20 assistant turns: about 1,000 tokens, a little over half of them the shared policy and tool list.
 
-    Modeled on tau-bench's airline trajectories (arXiv:2406.12045). `scale` shrinks the messages and the tool list, but
-    keeps the number of turns.
+    Modeled on tau-bench's airline trajectories (arXiv:2406.12045). It has their number of turns, but
+    its messages and tool list are an eighth as long.
     """
+    scale = 1 / 8
     shared = Random(1)
     num_tools = round(16 * scale)
     messages = [
@@ -76,8 +64,56 @@ def generate_question(rng: Random) -> JsonObject:
     return {"messages": [question, answer]}
 
 
-def save_tokenizer(folder: Path) -> None:
-    """Trains a byte-level BPE tokenizer on the generated text, and saves it with sft_template.jinja."""
+def save_hybrid(folder: Path) -> None:
+    """Saves the model and its tokenizer. Three of its four blocks have linear attention, with Qwen3.5-9B's head size.
+
+    The vocabulary is small, because a real one would make the output layer most of the model.
+    """
+    import torch
+    from transformers import AutoConfig, AutoModelForCausalLM
+
+    config = AutoConfig.for_model(
+        "qwen3_5_text",
+        vocab_size=VOCAB_SIZE,
+        hidden_size=512,
+        intermediate_size=1408,
+        num_hidden_layers=4,
+        num_attention_heads=8,
+        num_key_value_heads=2,
+        head_dim=64,
+        linear_key_head_dim=128,
+        linear_value_head_dim=128,
+        linear_num_key_heads=2,
+        linear_num_value_heads=4,
+        max_position_embeddings=16384,
+        tie_word_embeddings=True,
+    )
+    torch.manual_seed(0)
+    AutoModelForCausalLM.from_config(config).save_pretrained(folder)
+    _save_tokenizer(folder)
+
+
+def render_whole(model: str, conversations: Sequence[JsonObject]) -> list[dict[str, list[int]]]:
+    """Returns one sequence per conversation, with a loss on every assistant turn, as TRL's `assistant_only_loss` does.
+
+    The template rewrites earlier turns, so raylm trains each turn as its own sequence, and shares their history.
+    Without sharing, those sequences would be ten times the work.
+    """
+    from transformers import AutoTokenizer
+
+    tokenizer = AutoTokenizer.from_pretrained(model)
+    sequences = []
+    for row in conversations:
+        tools = json.loads(row["tools"])
+        tokens = tokenizer.apply_chat_template(row["messages"], tools=tools, return_assistant_tokens_mask=True)
+        pairs = zip(tokens["input_ids"], tokens["assistant_masks"], strict=True)
+        labels = [token if has_loss else IGNORE_INDEX for token, has_loss in pairs]
+        sequences.append({"input_ids": tokens["input_ids"], "labels": labels})
+    return sequences
+
+
+def _save_tokenizer(folder: Path) -> None:
+    """Trains a byte-level BPE tokenizer on the generated text, and saves it with template.jinja."""
     from tokenizers import ByteLevelBPETokenizer, Tokenizer
     from transformers import PreTrainedTokenizerFast
 
@@ -92,7 +128,7 @@ def save_tokenizer(folder: Path) -> None:
     )
     tokenizer = PreTrainedTokenizerFast(tokenizer_object=Tokenizer.from_str(bpe.to_str()), eos_token="<|im_end|>")
     tokenizer.add_tokens(tags)
-    tokenizer.chat_template = Path(__file__).with_name("sft_template.jinja").read_text()
+    tokenizer.chat_template = Path(__file__).with_name("template.jinja").read_text()
     tokenizer.save_pretrained(folder)
 
 
