@@ -57,36 +57,33 @@ HEADLINES = (
         "freed tensors leave gaps in the heap.",
     ),
     Headline(
-        title="Supervised fine-tuning",
-        workload="12M Llama, generated tool calls with 85% shared text",
-        script="sft_throughput",
-        quantity="conversations/s, tool-calls",
-        better="higher",
-        other="TRL",
-        measured="All conversations share a system prompt and tool list. That's the most favorable of three datasets: "
-        "the details also cover long agent conversations and data with nothing shared. Here and in DPO, both sides "
-        "keep freed memory, as PyTorch does on a GPU, so TRL doesn't lose time to allocation.",
+        title="Training steps",
+        workload="SmolLM2-135M with LoRA, Alpaca rows of all lengths",
+        script="training_steps",
+        quantity="seconds, lora-alpaca",
+        better="lower",
+        other="the fastest peer",
+        measured="`raylm train` takes turns with TRL's defaults, TRL at its fastest settings, and LMFlow's loop of "
+        "Transformers and PEFT on packed rows. The details add LISA, other datasets, Granite 350M, fp32, and Qwen "
+        "3.5's architecture with random weights. They also say where a peer's result isn't exact: LMFlow's packed rows "
+        "attend to each other, for example.",
         depends_on_cpu="partly",
-        reason="On any device, raylm computes a shared prefix once per forward pass, while TRL computes it for every "
-        "conversation, so the computed token counts carry over to GPUs. They're for one worker: with fewer "
-        "rows per GPU, less is shared (0.58 instead of 0.25 with the same batch on eight GPUs). "
-        "Any lead beyond those counts doesn't: on a "
-        "CPU, TRL runs the output layer on tokens without a loss, and computes attention across packed conversations "
-        "and then masks it. On a GPU with FlashAttention, it skips both, as raylm does everywhere. Its fused loss, "
-        "here and in DPO and GRPO, also needs a GPU.",
+        reason="On any device, raylm computes a shared prefix once per forward pass, so the computed token counts "
+        "carry over to GPUs, though less is shared with fewer rows per worker. Much of the remaining lead doesn't. On "
+        "a CPU, the peers run the output layer on tokens without a loss, and compute attention across packed rows. On "
+        "a GPU, TRL skips both, as raylm does everywhere, and has a fused loss.",
     ),
     Headline(
-        title="Hybrid model",
-        workload="14M Qwen 3.5, the same tool calls",
-        script="sft_throughput-hybrid",
-        quantity="conversations/s, tool-calls",
-        better="higher",
-        other="TRL",
-        measured="This is the same comparison, with linear attention in three of four blocks.",
+        title="Default training steps",
+        workload="SmolLM2-135M with LoRA, Alpaca rows of all lengths",
+        script="training_steps",
+        quantity="seconds, lora-alpaca",
+        better="lower",
+        other="TRL's defaults",
+        measured="These are the same steps, against TRL without any tuning.",
         depends_on_cpu="partly",
-        reason="raylm computes as few tokens as it does for the Llama, on any device. On a CPU, both sides use "
-        "Transformers' PyTorch code for linear attention instead of a kernel. With it, TRL is faster on the "
-        "[datasets that share less](#sft_throughputpy-hybrid).",
+        reason="On any device, TRL's defaults pad each batch, recompute activations, and convert fp32 weights in every "
+        "pass.",
     ),
     Headline(
         title="DPO",
@@ -95,7 +92,8 @@ HEADLINES = (
         quantity="pairs/s",
         better="higher",
         other="TRL",
-        measured="Both train on the same pairs of different lengths, four per step.",
+        measured="Both train on the same pairs of different lengths, four per step. They keep freed memory, as PyTorch "
+        "does on a GPU, so TRL doesn't lose time to allocation.",
         depends_on_cpu="partly",
         reason="TRL pads the shorter completion and computes each prompt twice on any device. On a CPU, it also "
         "runs the output layer on prompts and padding, and this layer is more than half of this model.",

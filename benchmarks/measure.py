@@ -2,6 +2,7 @@
 
     python benchmarks/measure.py                        all that have no result for their arguments in RUNS
     python benchmarks/measure.py tokenizing gpu_fit     these; the page keeps the results of the others
+    python benchmarks/measure.py training_steps --case fp32-gsm8k     some of its cases; the others keep their results
     python benchmarks/measure.py --write                only the page and the chart
 
 Nothing else may run during a measurement. benchmarks/results has the last result of each script, with commit, date and
@@ -47,8 +48,7 @@ DATA = os.environ.get("RAYLM_SHARED", "")
 RUNS = {
     "whole_command": "--data DATA/llamafactory-demo/alpaca_en_demo.json --rounds 3 --other-rounds 1",
     "lora_memory": "--data DATA/llamafactory-demo/alpaca_en_demo.json --rounds 3",
-    "sft_throughput": "--precision fp32 --rounds 3 --model 12m --keep-memory",
-    "sft_throughput-hybrid": "--architecture hybrid --precision fp32 --rounds 3 --model 12m --keep-memory",
+    "training_steps": "--data DATA --rounds 3",
     "alignment_vs_trl": "--objective dpo --rounds 3 --steps 2 --pairs 4 --keep-memory",
     "grpo_vs_trl": "--rounds 3",
     "lisa_memory": "--rounds 3 --steps 6 --interval-steps 1 --tokens 256",
@@ -71,8 +71,7 @@ RUNS = {
     "gpu_estimate": "",
     "data_pipeline": "",
 }
-"""Arguments of each script, in the order of the page. DATA is the folder in RAYLM_SHARED. A script's second run
-is named SCRIPT-VARIANT."""
+"""Arguments of each script, in the order of the page. DATA is the folder in RAYLM_SHARED."""
 OPTIONAL_DATA = ("alignment_vs_trl", "lisa_memory", "tokenizing")
 """Scripts that invent their data without RAYLM_SHARED. The page has only their results on real data."""
 MARGIN = 1.05
@@ -91,9 +90,10 @@ regenerates this page, and `make bench-gpu` measures your own GPU.
 
 ## Comparisons
 
-Each comparison runs three rounds in fp32, alternating which side goes first, and reports medians. The ratio is raylm's
-number divided by the other side's, and a winner has to be at least 5% better in every round. "CPU-specific" says
-whether the difference would disappear on a GPU. It comes from reading both sides' code, not from a measurement.
+Each comparison runs three rounds, alternating which side goes first, and reports medians. Training steps use the
+default precision, and the other comparisons use fp32. The ratio is raylm's number divided by the other side's, and a
+winner has to be at least 5% better in every round. "CPU-specific" says whether the difference would disappear on a
+GPU. It comes from reading both sides' code, not from a measurement.
 """
 REAL_SIZE = """## At real size
 
@@ -121,10 +121,12 @@ from one short round, so they're noisy.
 """
 
 
-def measure(name: str, commit: str) -> bool:
-    """Runs a script and stores the last line that it prints. Returns False if the script fails."""
+def measure(name: str, commit: str, cases: Sequence[str] = ()) -> bool:
+    """Runs a script, or some of its cases, and stores the last line that it prints. Returns False if it fails."""
     arguments = [word.replace("DATA", DATA) for word in RUNS[name].split()]
-    command = [sys.executable, f"benchmarks/{get_script(name)}", *arguments]
+    if cases:
+        arguments += ["--case", *cases]
+    command = [sys.executable, f"benchmarks/{name}.py", *arguments]
     started = time.monotonic()
     print(*command[1:], flush=True)
     line = ""
@@ -141,18 +143,17 @@ def measure(name: str, commit: str) -> bool:
         "arguments": RUNS[name],
         "result": json.loads(line),
     }
+    if cases and name not in list_unmeasured():
+        found = merge_results(stored_results()[name], found)
     store_result(name, found)
     return True
 
 
-def get_script(name: str) -> str:
-    """Returns the file name of a run's script."""
-    return f"{name.partition('-')[0]}.py"
-
-
-def format_heading(name: str) -> str:
-    """Returns the heading of a run's results, such as `sft_throughput.py hybrid`."""
-    return f"{get_script(name)} {name.partition('-')[2]}".rstrip()
+def merge_results(old: dict[str, Any], new: dict[str, Any]) -> dict[str, Any]:
+    """Returns a stored result in which some cases are replaced. It names the commits and machines of both."""
+    rounds = old["result"]["rounds"] | new["result"]["rounds"]
+    origin = {key: " and ".join(dict.fromkeys([*old[key].split(" and "), new[key]])) for key in ("commit", "machine")}
+    return {**new, **origin, "result": {**old["result"], **new["result"], "rounds": rounds}}
 
 
 def store_result(name: str, result: dict[str, Any]) -> None:
@@ -203,13 +204,13 @@ def page() -> str:
     """Returns the text of docs/benchmarks.md: the comparisons of HEADLINES, and then the result of each script."""
     results = stored_results()
     parts = [INTRODUCTION, *describe_headlines(results), *describe_real_size(), GPU_ESTIMATE, DETAILS]
-    if missing := [f"`{format_heading(name)}`" for name in RUNS if name not in results]:
+    if missing := [f"`{name}.py`" for name in RUNS if name not in results]:
         parts.append(f"Not measured yet: {', '.join(missing)}.\n")
     for name, stored in results.items():
-        script = ast.get_docstring(ast.parse((ROOT / "benchmarks" / get_script(name)).read_text())) or ""
+        script = ast.get_docstring(ast.parse((ROOT / f"benchmarks/{name}.py").read_text())) or ""
         origin = "Measured on commit {commit}, {date}, {machine}.".format(**stored)
         arguments = f" Arguments: `{stored['arguments']}`" if stored["arguments"] else ""
-        parts.append(f"### {format_heading(name)}\n\n{script.splitlines()[0]} {origin}{arguments}\n")
+        parts.append(f"### {name}.py\n\n{script.splitlines()[0]} {origin}{arguments}\n")
         parts += ["\n".join(table) + "\n" for table in tables(stored["result"])]
     return "\n".join(parts)
 
@@ -226,7 +227,9 @@ def chart() -> str:
 
 def is_measured(headline: Headline, results: dict[str, dict[str, Any]]) -> bool:
     """Returns whether both sides have a current result. A script whose peer is missing stores no rounds."""
-    return headline.script not in list_unmeasured() and "rounds" in results[headline.script]["result"]
+    if headline.script in list_unmeasured():
+        return False
+    return headline.quantity in results[headline.script]["result"].get("rounds", {})
 
 
 def list_comparisons(headline: Headline, quantities: dict[str, dict[str, list[float]]]) -> list[Comparison]:
@@ -238,7 +241,7 @@ def list_comparisons(headline: Headline, quantities: dict[str, dict[str, list[fl
     title = f"{headline.title} vs. {headline.other}"
     rows = []
     for quantity, rounds in quantities.items():
-        if quantity.partition(",")[0] == measure:
+        if quantity.partition(",")[0] == measure and headline.other in rounds:
             advantages = list_advantages(headline, rounds)
             rows.append(Comparison(title=title, quantity=quantity, advantages=advantages, outcome=judge(advantages)))
     return rows
@@ -265,8 +268,7 @@ def describe_headlines(results: dict[str, dict[str, Any]]) -> list[str]:
             measured_on = stored["date"]
         row = [headline.title, headline.workload, headline.quantity, *cells, headline.depends_on_cpu, measured_on]
         table += f"| {' | '.join(row)} |\n"
-        anchor = format_heading(headline.script).replace(".", "").replace(" ", "-")
-        link = f" [Details](#{anchor})" if headline.script in results else ""
+        link = f" [Details](#{headline.script}py)" if headline.script in results else ""
         notes.append(f"- **{headline.title}.** {headline.measured} {headline.reason}{link}\n")
     return [table, "".join(notes)]
 
@@ -339,6 +341,7 @@ def main() -> None:
     """Runs the scripts one after the other. Exits with an error if one of them has failed."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("names", nargs="*", metavar="NAME", help=", ".join(RUNS))
+    parser.add_argument("--case", nargs="+", default=(), help="measure only these cases of training_steps")
     parser.add_argument("--write", action="store_true", help="only write the page and the chart")
     options = parser.parse_args()
     if options.write:
@@ -346,13 +349,15 @@ def main() -> None:
         return
     if unknown := sorted(set(options.names) - set(RUNS)):
         parser.error(f"unknown script {unknown[0]}. Use {', '.join(RUNS)}.")
+    if options.case and options.names != ["training_steps"]:
+        parser.error("only training_steps has cases. Name that script alone.")
     commit = current_commit()
     names = options.names or list_unmeasured()
     if not DATA and (needing := [name for name in names if "DATA" in RUNS[name] or name in OPTIONAL_DATA]):
         parser.error(
             f"{' and '.join(needing)}: set RAYLM_SHARED to the folder with the datasets, or name other scripts."
         )
-    if failed := [name for name in names if not measure(name, commit)]:
+    if failed := [name for name in names if not measure(name, commit, options.case)]:
         raise SystemExit(f"failed: {', '.join(failed)}")
 
 

@@ -72,6 +72,7 @@ def measure_case(case: Case, model: str, sample: Sample, peers: Mapping[str, Sid
     ):
         ours = started[RAYLM]
         ours.suspend()
+        print(f"  raylm computes in {ours.steps[0]['precision']}", flush=True)
         sides = {RAYLM: ours, **peers}
         results = {RAYLM: Measurements(ours.steps[0]), **load_peers(case, model, ours.steps[0], peers)}
         for number, rows in enumerate(sample.steps):
@@ -118,15 +119,16 @@ def report_case(name: str, sample: Sample, sides: Mapping[str, Measurements]) ->
 
 def compare(samples: Mapping[str, Sample], peer_names: Sequence[str], hybrid: Path) -> dict[str, Any]:
     """Runs the cases one after the other. A peer's process serves all of them, which saves its imports."""
-    if any(CASES[name].model == HYBRID for name in samples):
-        generated.save_hybrid(hybrid)
     result: dict[str, Any] = {}
     rounds = {}
     with start_sides({peer: Program(["-m", "benchmarks.steps.peers", peer]) for peer in peer_names}) as peers:
         for peer in peers.values():
             peer.suspend()
+        if any(CASES[name].model == HYBRID for name in samples):
+            generated.save_hybrid(hybrid)
         for name, sample in samples.items():
             case = CASES[name]
+            print(f"Starting {name}", flush=True)
             model = str(hybrid) if case.model == HYBRID else case.model
             sides = measure_case(case, model, sample, {peer: peers[peer] for peer in case.peers if peer in peers})
             result |= report_case(name, sample, sides)

@@ -22,7 +22,7 @@ def main() -> None:
     size = parser.parse_args().size
     commands = {
         "strategies": ["gpu/train.py", "--size", size, "--methods", "ddp,fsdp,full,lora,lisa", "--steps", "6"],
-        "trl": ["sft_throughput.py", "--precision", "bf16", "--model", "tiny" if size == "tiny" else "1b"],
+        "trl": ["training_steps.py", "--case", "hybrid-tool-calls" if size == "tiny" else "granite-tickets"],
         "vllm": ["serve_overhead.py", "--rounds", "1", "--models", "tiny"],
     }
     failed = []

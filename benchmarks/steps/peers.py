@@ -209,6 +209,8 @@ class PeerRun:
 
 def serve(peer: Peer) -> None:
     """Answers requests to load a case or to take a step, until the comparison ends."""
+    from trl import SFTTrainer  # noqa: F401  the peers start together, so importing now saves time
+
     reply: dict[str, Any] = {}
     with tempfile.TemporaryDirectory() as output:
         while request := end_turn(reply):

@@ -11,6 +11,9 @@ from benchmarks import measure, model_rates
 from benchmarks.charts import draw_comparisons
 from benchmarks.headlines import HEADLINES
 from benchmarks.rate_trials import CASES, Result, Store, choose_defaults
+from benchmarks.steps.cases import CASES as STEP_CASES
+from benchmarks.steps.cases import draw_sample
+from benchmarks.steps.summary import FASTEST, Measurements, list_seconds, summarize_sides
 from benchmarks.sweep_vs_transformers import Sweep, summarize_checkpoints
 from raylm.optim.learning_rate import choose_learning_rate
 
@@ -31,6 +34,7 @@ def test_the_chart_has_every_workload_and_counts_less_time_as_better() -> None:
         "seconds, short": {"raylm": [1.0, 1.0], "peer": [2.0, 4.0]},
         "seconds, long": {"raylm": [2.0, 2.0], "peer": [1.0, 1.0]},
         "seconds, mixed": {"raylm": [1.0, 1.0], "peer": [1.0, 2.0]},
+        "seconds, without this peer": {"raylm": [1.0, 1.0], "another": [1.0, 1.0]},
         "seconds to exit": {"raylm": [1.0, 1.0], "peer": [1.0, 1.0]},
     }
     rows = measure.list_comparisons(headline, quantities)
@@ -47,10 +51,9 @@ def test_the_chart_has_every_workload_and_counts_less_time_as_better() -> None:
 def test_a_linked_figure_is_a_stored_ratio() -> None:
     """Covers links to a script's results whose text starts with a factor or a percentage."""
     text = "".join(file.read_text() for file in [measure.ROOT / "README.md", *measure.ROOT.glob("docs/*.md")])
-    quotes = re.findall(r"\[([\d.]+[\u00d7%])[^\]]*\]\((?:docs/)?benchmarks\.md#(\w+)py(-\w+)?\)", text)
+    quotes = re.findall(r"\[([\d.]+[\u00d7%])[^\]]*\]\((?:docs/)?benchmarks\.md#(\w+)py\)", text)
     assert quotes
-    for figure, name, variant in quotes:
-        script = name + variant
+    for figure, script in quotes:
         assert script not in measure.list_unmeasured()
         stored = set()
         for sides in measure.stored_results()[script]["result"]["rounds"].values():
@@ -82,8 +85,8 @@ def test_the_docs_quote_the_stored_scores() -> None:
 
 
 def compute_speedup(script: str, quantity: str) -> float:
-    """Returns how many times as fast raylm was as the script's peer."""
-    [headline] = [headline for headline in HEADLINES if headline.script == script]
+    """Returns how many times as fast raylm was as the peer in the script's first headline."""
+    headline = next(headline for headline in HEADLINES if headline.script == script)
     rounds = measure.stored_results()[script]["result"]["rounds"][quantity]
     return statistics.median(measure.list_advantages(headline, rounds))
 
@@ -92,11 +95,6 @@ def test_the_readmes_table_has_the_stored_speeds() -> None:
     commands = measure.stored_results()["whole_command"]["result"]
     seconds = [commands[f"LoRA, short rows: {tool}"]["CPU seconds"] for tool in ("LMFlow", "raylm on Ray Train")]
     expected = [
-        compute_speedup(script, f"conversations/s, {dataset}")
-        for dataset in ("tool-calls", "agents", "nothing-shared")
-        for script in ("sft_throughput", "sft_throughput-hybrid")
-    ]
-    expected += [
         compute_speedup("whole_command", "CPU seconds, all lengths"),
         compute_speedup("whole_command", "CPU seconds, short rows"),
         seconds[0] / seconds[1],
@@ -128,11 +126,45 @@ def test_a_sweeps_checkpoints_are_replayed_only_if_that_predicts_the_measured_co
     assert list(summarize_checkpoints(Sweep({"checkpoints": 4}, scores)).values()) == [1]
 
 
+def test_timed_steps_have_new_rows_and_the_default_batch_size() -> None:
+    sample = draw_sample(STEP_CASES["lora-tickets"], Path(), num_rounds=3)
+    assert [len(rows) for rows in sample.steps] == [5] * 7
+    assert len({json.dumps(rows) for rows in sample.steps}) == 7
+
+
+def make_side(seconds: list[float], **changes: object) -> Measurements:
+    setup = {"precision": "bf16", "peak_flops": 10, "threads": 2, "leaks": False, "has_master_weights": True}
+    step = {"flops": 5, "tokens": 9, "labels": 3, "loss": 1.0, "shares_passes": True}
+    return Measurements(setup | changes, [{**step, "seconds": value} for value in seconds])
+
+
+def test_steps_are_compared_within_rounds_and_inexact_peers_are_marked() -> None:
+    sides = {
+        "raylm": make_side([99, 1, 2, 4]),
+        "exact": make_side([1, 3, 8, 8]),
+        "inexact": make_side([99, 2, 3, 12], leaks=True, precision="fp32"),
+    }
+    assert list_seconds(sides, steps_per_round=1)[FASTEST] == [2, 3, 12]
+    rows = summarize_sides(sides, steps_per_round=1).values()
+    assert [(row["raylm's speed"], row["share of peak"], row["differences"]) for row in rows] == [
+        (1, "25%", ""),
+        (3, "6%", ""),
+        (2, None, "attention or state leaks between packed rows; computes in fp32, while raylm chose bf16"),
+    ]
+
+
+def test_measuring_some_cases_again_keeps_the_others() -> None:
+    old = {"commit": "a", "machine": "m", "result": {"x": 1, "y": 1, "rounds": {"s, x": 1, "s, y": 1}}}
+    new = {"commit": "b", "machine": "m", "result": {"y": 2, "rounds": {"s, y": 2}}}
+    result = {"x": 1, "y": 2, "rounds": {"s, x": 1, "s, y": 2}}
+    assert measure.merge_results(old, new) == {"commit": "a and b", "machine": "m", "result": result}
+
+
 def test_every_script_is_measured() -> None:
-    tools = {"measure", "charts", "headlines", "rounds", "optimizer_table", "rate_trials", "sft_data", "watching"}
+    tools = {"measure", "charts", "headlines", "rounds", "optimizer_table", "rate_trials", "watching"}
     scripts = {file.stem for file in (measure.ROOT / "benchmarks").glob("[!_]*.py")} - tools
-    assert scripts == {*(Path(measure.get_script(name)).stem for name in measure.RUNS), "real_size"}
-    assert {file.stem for file in measure.RESULTS.iterdir()} <= scripts | set(measure.RUNS)
+    assert scripts == {*measure.RUNS, "real_size"}
+    assert {file.stem for file in measure.RESULTS.iterdir()} <= scripts
 
 
 def test_the_default_rates_are_the_measured_ones() -> None:
