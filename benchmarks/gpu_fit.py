@@ -25,7 +25,7 @@ import numpy as np
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
-from benchmarks.gpu_estimate import GPUS, NUM_TOKENS, Cost, count_raylm
+from benchmarks.gpu_estimate import GPUS, NUM_TOKENS, Cost, count_raylm, get_checkpointing
 from raylm.config.train import TrainConfig
 from raylm.training.data.workload import Workload
 from raylm.training.planning.advice import advise_settings, list_overrides
@@ -61,22 +61,24 @@ NUM_STEPS = 8
 
 
 @cache
-def count_token_cost(model: str, method: str, *, recomputes: bool) -> tuple[Cost, int]:
+def count_token_cost(model: str, method: str, *, checkpointing: bool | int, is_sharded: bool) -> tuple[Cost, int]:
     """Returns what one token costs in the decoder and the output layer, and the number of blocks."""
     shape = MODELS[model].get("text_config", MODELS[model])
     sizes = {name: shape[name] for name in ("hidden_size", "num_attention_heads", "num_key_value_heads", "head_dim")}
     sizes["intermediate_size"] = shape["intermediate_size"] * (4 if "num_local_experts" in shape else 1)
-    one, two = (count_raylm(num_blocks, method=method, recomputes=recomputes, sizes=sizes) for num_blocks in (1, 2))
+    block = count_raylm(method=method, is_sharded=is_sharded, checkpointing=checkpointing, sizes=sizes)
     num_blocks = shape["num_hidden_layers"]
     logits = 0.7 * shape["vocab_size"]
-    flops = num_blocks * (two.flops - one.flops) / NUM_TOKENS + 4 * logits * shape["hidden_size"]
-    return Cost(flops, num_blocks * (two.moved_bytes - one.moved_bytes) / NUM_TOKENS + 30 * logits), num_blocks
+    flops = num_blocks * block.flops / NUM_TOKENS + 4 * logits * shape["hidden_size"]
+    return Cost(flops, num_blocks * block.moved_bytes / NUM_TOKENS + 30 * logits), num_blocks
 
 
 def estimate_busy_share(model: str, estimate: LayoutEstimate, workload: Workload) -> float:
     """Plans some steps as the workers would, and returns the share of their time in which the GPUs compute."""
     method = "full" if estimate.config.training.method == "full" else "lora"
-    cost, num_blocks = count_token_cost(model, method, recomputes=not estimate.stores_activations)
+    cost, num_blocks = count_token_cost(
+        model, method, checkpointing=get_checkpointing(estimate), is_sharded=estimate.config.shards_weights
+    )
     flops_per_second, bytes_per_second = SPEEDS[estimate.machines.gpu.name]
     token_s = cost.flops / flops_per_second + cost.moved_bytes / bytes_per_second
     compute_s = plan_step_tokens(estimate, workload, NUM_STEPS) * token_s
@@ -119,8 +121,7 @@ def judge(model: str, config: TrainConfig, workload: Workload, estimate: LayoutE
     busy = estimate_busy_share(model, estimate, workload)
     tokens = estimate.config.training.micro_batch_limit
     cell = f"{estimate.memory.workers} {strategy}, {tokens}, {peak / 2**30:.0f} GiB, {busy:.0%}"
-    if estimate.stores_activations:
-        cell += ", no checkpointing"
+    cell += {False: ", no checkpointing", 2: ", half checkpointed", True: ""}[get_checkpointing(estimate)]
     if not estimate.has_room():
         return "warned", f"{cell}, warning"
     return "fits" if peak <= estimate.limit_bytes else "doesn't fit, no warning", cell

@@ -100,8 +100,8 @@ class TrainerConfig(BaseConfig):
     gradient_checkpointing: bool | Annotated[int, Field(ge=1)] | Literal["auto", "offload"] = "auto"
     """Save memory by recomputing activations in the backward pass, which takes 25% to 40% longer. A number n
     checkpoints every nth decoder block, starting with the first. `offload` also moves block inputs to host memory.
-    `auto`: off for CPUs, and for unsharded GPU runs with memory to spare, which restart with it on if they run out.
-    `raylm plan` shows the choice. Results are the same either way."""
+    `auto`: off for CPUs. On GPUs, the fastest of `false`, 2 and `true` that fits, with a restart as `true` if the run
+    is out of memory after all. `raylm plan` shows the choice. Results are the same either way."""
     freeze: tuple[str, ...] = ()
     """Parameters to freeze with `full` or `lisa`, as patterns for parts of their names, such as `embed_tokens` or
     `layers.0`. `*` is a wildcard: `norm` matches the final norm, and `*norm` matches every norm. A pattern that matches

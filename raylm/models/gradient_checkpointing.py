@@ -12,7 +12,7 @@ from functools import partial
 from typing import TYPE_CHECKING, TypeVar
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint
 
 from raylm.config.train import TrainConfig
@@ -72,6 +72,12 @@ def enable_checkpointing(model: "PreTrainedModel", config: TrainerConfig) -> Non
             # Private in Transformers 5.19. Needed until it accepts a custom checkpoint function.
             if hasattr(module, "_gradient_checkpointing_func"):
                 module._gradient_checkpointing_func = _checkpoint_with_offloading
+
+
+def list_storing_blocks(blocks: nn.ModuleList, config: TrainerConfig) -> list[nn.Module]:
+    """Returns the decoder blocks that aren't checkpointed, and so store their activations."""
+    interval = config.checkpointing_interval
+    return [block for index, block in enumerate(blocks) if not interval or index % interval]
 
 
 def _checkpoint_with_offloading(function: Callable[..., T], hidden: Tensor, *others: object, **options: object) -> T:

@@ -62,14 +62,15 @@ class Layout:
 
     Attributes:
         engine_gpu_share: See Resources.
-        stores_activations: Whether the GPUs have so much room that `gradient_checkpointing=auto` means `false`.
+        lighter_checkpointing: What `gradient_checkpointing=auto` means if the GPUs have room to store some blocks'
+            activations, such as False or 2. None leaves the setting alone.
     """
 
     num_workers: NumWorkers
     strategy: str
     micro_batch_tokens: int
     engine_gpu_share: float = 1.0
-    stores_activations: bool = False
+    lighter_checkpointing: bool | int | None = None
 
     def apply(self, config: TrainConfig) -> TrainConfig:
         """Returns the configuration with this layout."""
@@ -78,8 +79,8 @@ class Layout:
             "training.strategy": self.strategy,
             "training.micro_batch_tokens": self.micro_batch_tokens,
         }
-        if self.stores_activations:
-            changes["training.gradient_checkpointing"] = False
+        if self.lighter_checkpointing is not None:
+            changes["training.gradient_checkpointing"] = self.lighter_checkpointing
         return config.replace(changes)
 
 

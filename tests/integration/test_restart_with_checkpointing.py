@@ -1,4 +1,4 @@
-"""If the planner turns gradient checkpointing off and a GPU runs out of memory, the run restarts once with it on.
+"""If the planner chooses to store activations and a GPU runs out of memory, the run restarts once, recomputing all.
 
 The planner only does that on GPUs, so these tests add the choice to a CPU's layout, and a callback raises CUDA's error.
 """
@@ -15,6 +15,7 @@ import torch
 import raylm
 from raylm.config.train import TrainConfig
 from raylm.errors import HostMemoryError, OutOfMemoryError
+from raylm.models.structure import get_decoder_blocks
 from raylm.runs.events import Phase, read_events
 from raylm.runs.metrics import read_metrics
 from raylm.runs.run_dir import RunDir
@@ -51,7 +52,7 @@ class RunsOut(Callback):
         self._message = message
 
     def after_step(self, run: Run, result: StepResult) -> None:
-        recomputes = run.strategy.module.model.is_gradient_checkpointing
+        recomputes = all(block.gradient_checkpointing for block in get_decoder_blocks(run.model))
         if run.step == self._step and (self._always or not recomputes):
             raise torch.OutOfMemoryError(self._message)
 
@@ -62,7 +63,7 @@ def has_ample_memory(monkeypatch: pytest.MonkeyPatch) -> None:
 
     def store_if_auto(config: TrainConfig, *arguments: Any, **options: Any) -> Any:
         is_auto = config.training.gradient_checkpointing == "auto"
-        return replace(plan_layout(config, *arguments, **options), stores_activations=is_auto)
+        return replace(plan_layout(config, *arguments, **options), lighter_checkpointing=False if is_auto else None)
 
     monkeypatch.setattr(layout, "plan_layout", store_if_auto)
 
@@ -98,6 +99,15 @@ def test_it_continues_from_its_checkpoint_with_the_same_losses(
     assert read_losses(folder) == pytest.approx(read_losses(tmp_path / "plain"), rel=1e-5)
     assert not RunDir(folder).failure.exists()
     assert "gradient_checkpointing: auto" in (folder / "config.yaml").read_text()
+
+
+def test_every_second_block_falls_back_too(config: TrainConfig, monkeypatch: pytest.MonkeyPatch) -> None:
+    plan_layout = layout.plan_layout
+    monkeypatch.setattr(
+        layout, "plan_layout", lambda *args, **options: replace(plan_layout(*args, **options), lighter_checkpointing=2)
+    )
+    assert train(config, callbacks=[RunsOut(3)]).steps == NUM_STEPS
+    assert list_start_steps(Path(config.run.output)) == [0, 2]
 
 
 def test_the_first_model_is_freed_before_the_restart(config: TrainConfig) -> None:

@@ -12,6 +12,10 @@ interval would save this memory, but DeepSpeed leaves many parts of an old engin
 
 Trainable weights are fp32, with autocast, as in other strategies. They are updated in place, without a second copy.
 Gradients are sent in `communication_data_type`, and accumulated in fp32.
+
+Stage 3 widens every gathered weight to its shard's data type, only for autocast to round it again, and its engine takes
+just one type. So once the engine has started, the blocks' matrices are gathered from bf16 copies of their shards, which
+are refreshed after each update. That costs 2 bytes per sharded weight, and saves all conversions of full matrices.
 """
 
 import contextlib
@@ -19,7 +23,7 @@ import io
 import logging
 import os
 import warnings
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import AbstractContextManager, ExitStack, nullcontext
 from dataclasses import dataclass
 from functools import cached_property
@@ -31,7 +35,7 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from raylm.data.batching.batch import PackedBatch, append_sequences
-from raylm.models.precision import select_weights_kept_as_stored
+from raylm.models.precision import select_autocast_matrices, select_weights_kept_as_stored
 from raylm.models.structure import get_decoder_blocks, get_untied_embeddings, unwrap_model
 from raylm.models.vision import get_vision_modules
 from raylm.objectives.module import LossModule
@@ -109,9 +113,12 @@ class DeepspeedStrategy(Strategy):
             self._stage == 3 or any(weight.requires_grad for weight in vision_weights)
         )
         self._load_blank = blank_image
+        self._master_shards: dict[nn.Parameter, Tensor] = {}
         if self._stage == 3:
+            rounded = select_rounded_matrices(module, config, precision)
             self._shard(precision)
             self._start_engine()
+            self._gather_from_copies(rounded, DTYPES[precision])
 
     def _shard(self, precision: str) -> None:
         """Replaces each weight with this rank's shard, one weight at a time. Only the shard is converted to fp32."""
@@ -137,6 +144,24 @@ class DeepspeedStrategy(Strategy):
                 shard.data = torch.empty_like(shard, dtype=dtype, pin_memory=shard.is_pinned()).copy_(shard)
         for buffer in self.module.buffers():
             buffer.data = buffer.data.to(self.device)
+
+    def _gather_from_copies(self, matrices: Iterable[nn.Parameter], dtype: torch.dtype) -> None:
+        """Has DeepSpeed gather these matrices from rounded copies of their shards. It still updates the originals."""
+        for matrix in matrices:
+            if matrix.ds_persist:  # DeepSpeed gathers these small ones within its step, before a copy is refreshed
+                continue
+            master = self._master_shards[matrix] = matrix.ds_tensor
+            matrix.ds_tensor = master.detach().to(dtype)
+            vars(matrix.ds_tensor).update(vars(master))  # DeepSpeed's attributes, such as `ds_numel`
+            matrix.data = matrix.data.to(dtype)
+
+    def _refresh_copies(self) -> None:
+        for matrix, master in self._master_shards.items():
+            matrix.ds_tensor.copy_(master.detach())
+
+    def _get_shard(self, parameter: nn.Parameter) -> Tensor:
+        """Returns this rank's fp32 shard of a trainable parameter in stage 3."""
+        return self._master_shards.get(parameter, parameter.ds_tensor).detach()
 
     def compute_loss(self, batch: PackedBatch) -> Tensor:
         """Returns the summed loss of a micro-batch, computed through the engine."""
@@ -225,6 +250,7 @@ class DeepspeedStrategy(Strategy):
     def optimizer_step(self) -> None:
         """Takes DeepSpeed's step, which calls `_update_flat` for its flat tensors."""
         self._get_engine().step()
+        self._refresh_copies()
         if self._stage == 3:  # otherwise, parameters without a new gradient would use the old one
             self._get_engine().optimizer.grad_partitions_flat_buffer.zero_()
 
@@ -255,7 +281,7 @@ class DeepspeedStrategy(Strategy):
         for name, parameter in trainable:
             start, length = self._ranges[name]
             if length:
-                values = parameter.ds_tensor.detach().flatten()[:length]
+                values = self._get_shard(parameter).flatten()[:length]
                 ranges[f"model/{name}"] = TensorRange(values, start, tuple(parameter.ds_shape))
         return ranges
 
@@ -264,12 +290,13 @@ class DeepspeedStrategy(Strategy):
         if self._stage < 3:
             return super().get_local_weights()
         trainable = self.module.named_trainable_parameters()
-        return [parameter.ds_tensor.detach() for _, parameter in trainable]
+        return [self._get_shard(parameter) for _, parameter in trainable]
 
     def refresh_gathered_weights(self) -> None:
         """Updates the weights that stage 3 keeps gathered, because they're small or will be needed soon."""
         if self._stage < 3:
             return
+        self._refresh_copies()
         zero = self._get_engine().optimizer
         zero.empty_partition_cache()
         if zero.persistent_parameters:
@@ -284,7 +311,8 @@ class DeepspeedStrategy(Strategy):
                 shard = self._locate(parameter)
                 values = read_range(state, f"model/{name}", shard.start, shard.length)
                 shard.flat.detach()[shard.span].copy_(values)
-                parameter.ds_tensor.detach()[: shard.length].copy_(values)  # the same memory without offloading
+                self._get_shard(parameter)[: shard.length].copy_(values)  # the same memory without offloading
+            self._refresh_copies()
         else:
             assert self._engine is None, "the engine has already copied the weights"
             restore_weights(trainable, state)
@@ -371,6 +399,28 @@ class _UpdateHook(torch.optim.Optimizer):
     def step(self, closure: None = None) -> None:
         """Called by DeepSpeed once per step."""
         self._update([flat for group in self.param_groups for flat in group["params"] if flat.grad is not None])
+
+
+def select_rounded_matrices(module: LossModule, config: Mapping[str, Any], precision: str) -> list[nn.Parameter]:
+    """Returns the matrices that ZeRO-3 gathers from bf16 copies of their shards: those that only autocast's products
+    read, in blocks without adapters or frozen matrices. The module must not be sharded yet.
+
+    It's empty with offloading, which is for runs that can't spare the memory, and if gradients are to be sent in fp32,
+    because DeepSpeed wouldn't widen them.
+
+    Args:
+        config: DeepSpeed's JSON configuration.
+    """
+    zero = config["zero_optimization"]
+    offloads = "offload_optimizer" in zero or "offload_param" in zero
+    if zero["stage"] < 3 or offloads or precision != "bf16" or config.get("communication_data_type") != precision:
+        return []
+    trainable = {parameter for _, parameter in module.named_trainable_parameters()}
+    selected: set[nn.Parameter] = set()
+    for block in get_decoder_blocks(module.model):
+        if (matrices := select_autocast_matrices(block)) <= trainable:
+            selected |= matrices
+    return [parameter for parameter in module.parameters() if parameter in selected]
 
 
 def init_deepspeed(device: torch.device) -> ModuleType:

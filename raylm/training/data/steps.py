@@ -146,8 +146,8 @@ def describe_choice(requested: TrainConfig, chosen: TrainConfig) -> str:
         overrides.append(f"num_workers={chosen.cluster.num_workers}")
     if chosen.strategy != requested.strategy:
         overrides.append(f"strategy={chosen.strategy}")
-    if requested.training.gradient_checkpointing == "auto" and chosen.training.gradient_checkpointing is False:
-        overrides.append("gradient_checkpointing=false")
+    if chosen.training.gradient_checkpointing != requested.training.gradient_checkpointing:
+        overrides.append(f"gradient_checkpointing={str(chosen.training.gradient_checkpointing).lower()}")
     if chosen.rollout and requested.rollout and requested.rollout.max_tokens == "auto":
         overrides.append(f"max_tokens={chosen.rollout.max_tokens}")
     if chosen.optimizer.learning_rate != requested.optimizer.learning_rate:

@@ -1,5 +1,5 @@
 """Explains GPU and host out-of-memory (OOM) errors, and restarts a run that only failed because the planner chose to
-store its activations. For any other, the driver adds the settings that help (training/planning/layout.py).
+store activations. For any other, the driver adds the settings that help (training/planning/layout.py).
 """
 
 import re
@@ -18,8 +18,8 @@ _HOST = re.compile(r".*(DefaultCPUAllocator|std::bad_alloc|Cannot allocate memor
 
 
 def find_fallback(config: TrainConfig, job: WorkerJob) -> WorkerJob | None:
-    """Returns the job with gradient checkpointing if the planner turned that off, rather than the user's `config`."""
-    if config.training.gradient_checkpointing != "auto" or job.config.training.gradient_checkpointing:
+    """Returns the job with every block checkpointed, if the planner chose less, rather than the user's `config`."""
+    if config.training.gradient_checkpointing != "auto" or job.config.training.gradient_checkpointing in ("auto", True):
         return None
     return replace(job, config=job.config.replace({"training.gradient_checkpointing": True}))
 

@@ -30,7 +30,6 @@ from raylm.training.data.steps import choose_steps, describe_choice, plan_order,
 from raylm.training.data.workload import MicroBatchShape, Workload, choose_micro_batch_tokens
 from raylm.training.planning.advice import advise_settings, list_overrides
 from raylm.training.planning.duration import Duration, count_extra_flops, estimate_duration
-from raylm.training.planning.estimator import load_estimator
 from raylm.training.planning.hardware import PROCESS_BYTES, Machines, find_planned_machines
 from raylm.training.planning.memory import Memory, format_strategy, list_strategy_variants
 from raylm.training.planning.network import warn_about_network
@@ -161,11 +160,7 @@ def _compare_strategies(
     tokens = workload.describe_micro_batch(config).tokens
     for variant in list_strategy_variants(config, on_gpu=on_gpu):
         accumulated = workload.accumulates(variant)
-        estimator = best.estimator
-        if best.stores_activations and variant.strategy in ("fsdp", "deepspeed"):  # these would recompute
-            variant = variant.replace({"training.gradient_checkpointing": True})
-            estimator = load_estimator(variant, estimator.precision)
-        memory = estimator.estimate(variant, traced, tokens=tokens, accumulated=accumulated, on_gpu=on_gpu)
+        memory = best.estimator.estimate(variant, traced, tokens=tokens, accumulated=accumulated, on_gpu=on_gpu)
         fits = replace(best, memory=memory).peak_bytes <= best.limit_bytes
         yield replace(memory, chosen=variant is config, fits=fits)
 

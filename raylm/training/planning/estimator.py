@@ -16,9 +16,10 @@ from raylm.models.attention.packed import resolve_attention
 from raylm.models.attention.sparse import has_sparse_attention
 from raylm.models.attention.support import choose_reference_attention
 from raylm.models.experts.quantized import replace_with_nf4_experts
+from raylm.models.gradient_checkpointing import list_storing_blocks
 from raylm.models.load import build_meta_model, load_model_config, read_stored_dtype
 from raylm.models.nf4 import quantize_weights
-from raylm.models.precision import convert_weights
+from raylm.models.precision import convert_weights, select_autocast_matrices
 from raylm.models.prepare import prepare_model
 from raylm.models.structure import get_decoder_blocks
 from raylm.objectives.module import LossModule
@@ -26,6 +27,7 @@ from raylm.trainer.methods.base import load_method
 from raylm.training.data.workload import MicroBatchShape
 from raylm.training.planning.memory import Memory, estimate_memory
 from raylm.training.planning.trace import TracedMemory, trace_micro_batch
+from raylm.utils.dtypes import DTYPES
 
 _BACKWARD_FACTOR = 4
 """A block's backward pass needs up to this many times the temporary memory of its forward pass."""
@@ -74,6 +76,7 @@ class MemoryEstimator:
                 self.trace_error = first_line(error)
         if self.trace_error or not is_whole_step:
             batch_memory = replace(batch_memory, peak=batch_memory.peak + self._count_untraced_bytes(config))
+        batch_memory = replace(batch_memory, peak=batch_memory.peak + self._count_recast_bytes(config))
         return estimate_memory(
             config, self.module, batch_memory, precision=self.precision, on_gpu=on_gpu, accumulated=accumulated
         )
@@ -111,12 +114,24 @@ class MemoryEstimator:
         """Returns what the trace leaves out for a strategy: the blocks' gradients, and autocast's 16-bit weights."""
         if config.strategy == "fsdp":
             return 0
-        sizes = [sum(weight.nbytes for weight in block.parameters() if weight.requires_grad) for block in self._blocks]
-        total = sum(weight.nbytes for weight in self._blocks.parameters() if weight.requires_grad)  # some are shared
+        total = _count_trained_bytes(self._blocks)  # blocks may share weights
         extra = 0 if config.strategy == "deepspeed" and config.deepspeed.stage > 1 else total
         if self._converts:
-            extra += (max(sizes) if config.training.checkpointing_interval == 1 else total) // 2
+            stored = sum(map(_count_trained_bytes, list_storing_blocks(self._blocks, config.training)))
+            extra += min(total, stored + max(map(_count_trained_bytes, self._blocks))) // 2
         return extra
+
+    def _count_recast_bytes(self, config: TrainConfig) -> int:
+        """Returns the fp16 copies of frozen bf16 matrices, or the reverse, that blocks without checkpointing save."""
+        if config.method.quantized:
+            return 0
+        blocks = list_storing_blocks(self._blocks, config.training)
+        matrices = [matrix for block in blocks for matrix in select_autocast_matrices(block)]
+        return sum(matrix.nbytes for matrix in matrices if matrix.dtype not in (torch.float32, DTYPES[self.precision]))
+
+
+def _count_trained_bytes(module: torch.nn.Module) -> int:
+    return sum(weight.nbytes for weight in module.parameters() if weight.requires_grad)
 
 
 @dataclass(frozen=True, slots=True)
@@ -139,7 +154,7 @@ def load_estimator(config: TrainConfig, precision: str) -> MemoryEstimator:
     return _load_cached(_Request(settings, load_model_config(config.model).to_json_string(), precision, config))
 
 
-@lru_cache(maxsize=4)
+@lru_cache(maxsize=6)
 def _load_cached(request: _Request) -> MemoryEstimator:
     return MemoryEstimator(request.config, request.precision)
 

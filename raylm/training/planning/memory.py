@@ -19,6 +19,7 @@ from raylm.config.train import TrainConfig
 from raylm.config.trainer import DeepspeedConfig, FsdpConfig
 from raylm.exporting.shards import choose_shard_bytes
 from raylm.models.experts.quantized import Nf4Matrices
+from raylm.models.gradient_checkpointing import list_storing_blocks
 from raylm.models.load import build_meta_model
 from raylm.models.nf4 import count_original_elements, find_quantizable_linears
 from raylm.models.structure import get_decoder_blocks, get_untied_embeddings
@@ -26,6 +27,7 @@ from raylm.objectives.module import LossModule
 from raylm.objectives.roles import make_teacher_use
 from raylm.optim.build import allows_foreach
 from raylm.optim.registry import get_optimizer_spec, supports_strategy
+from raylm.trainer.strategies.deepspeed import select_rounded_matrices
 from raylm.trainer.strategies.master_weights import list_block_matrices
 from raylm.training.planning.optimizer_state import (
     estimate_sharded_optimizer_bytes,
@@ -62,7 +64,7 @@ class Memory:
     Attributes:
         name: The strategy and its settings.
         chosen: Whether this is the configured strategy.
-        weights: The rank's shards of the weights.
+        weights: The rank's shards of the weights, including ZeRO-3's 16-bit copies.
         gradients: The rank's shards of the gradients.
         optimizer: The rank's shards of the optimizer state, including any second fp32 copy of the weights.
         activations: The activations of one micro-batch.
@@ -179,6 +181,10 @@ def estimate_memory(
     full_bytes = _count_bytes(module.parameters())
     parts = _compute_shard_shapes(module.parameters(), shards if shards_weights else 1, by_rows=is_fsdp)
     weights = sum(math.prod(part) * p.itemsize for part, p in zip(parts, module.parameters(), strict=True))
+    rounded = (
+        select_rounded_matrices(module, _build_engine_config(config, module, precision), precision) if stage else []
+    )
+    weights += _count_bytes(rounded, FP32 // 2) // shards
     if config.objective.teacher:
         teacher_json = make_teacher_use(config).config.model_dump_json()
         weights += _count_teacher_bytes(teacher_json, precision) // (shards if is_fsdp else 1)
@@ -206,7 +212,7 @@ def estimate_memory(
         zero_gradients = gradients - _count_elements(shapes) * FP32
         gradients += zero_gradients
 
-    offloads_weights, offloads_state = _get_offloading(config)
+    offloads_weights, offloads_state = get_offloading(config)
     device_weights = 0 if offloads_weights else weights
     device_gradients = 0 if offloads_state else gradients
     device_state = 0 if offloads_state else optimizer
@@ -223,7 +229,7 @@ def estimate_memory(
         host += 2 * swapped // (shards if shards_weights else 1)
     is_paged = on_gpu and get_optimizer_spec(config.optimizer.name).paged
     converted = is_fsdp and precision != "fp32" and not config.method.merges  # as in strategies/fsdp.py
-    buffers = _estimate_buffers(config, module, blocks, precision, FP32 // 2 if converted else None)
+    buffers = _estimate_buffers(config, module, blocks, precision, FP32 // 2 if converted or rounded else None)
     batch_peak = device_weights + device_state + buffers.gathered + traced.peak
     if stage == 3 or (shards_state and accumulated):
         batch_peak += device_gradients - (0 if accumulated else zero_gradients)
@@ -333,8 +339,7 @@ def _estimate_buffers(
             (p for p in reduced if p.requires_grad), FP32 + sent_bytes
         )
         return _Buffers(gathered=in_use + kept, last_reduction=last_reduction)
-    hidden_size = module.model.config.get_text_config().hidden_size
-    engine_config = build_deepspeed_config(config, hidden_size=hidden_size, precision=precision)
+    engine_config = _build_engine_config(config, module, precision)
     zero_settings = engine_config["zero_optimization"]
     sent_bytes = DTYPES[engine_config["communication_data_type"]].itemsize
     bucket_size = int(zero_settings["reduce_bucket_size"])
@@ -350,11 +355,15 @@ def _estimate_buffers(
     return _Buffers(gathered=max(in_use, live), buckets=bucket_size * sent_bytes, update=update)
 
 
+def _build_engine_config(config: TrainConfig, module: LossModule, precision: str) -> dict[str, Any]:
+    hidden_size = module.model.config.get_text_config().hidden_size
+    return build_deepspeed_config(config, hidden_size=hidden_size, precision=precision)
+
+
 def _count_saved_weight_bytes(config: TrainConfig, blocks: nn.ModuleList, precision: str) -> int:
     """Returns the size of the gathered matrices that ZeRO-3 can't free, because blocks without checkpointing save them
-    for the backward pass. If autocast converts a matrix, its copy is saved instead, and the trace counts that."""
-    interval = config.training.checkpointing_interval
-    saving = [block for index, block in enumerate(blocks) if not interval or index % interval]
+    for the backward pass. The 16-bit forms of trained matrices are saved too, but count as activations."""
+    saving = list_storing_blocks(blocks, config.training)
     return _count_bytes(
         p for block in saving for p in block.parameters() if p.ndim > 1 and p.dtype == DTYPES[precision]
     )
@@ -394,7 +403,7 @@ def _get_zero_stage(config: TrainConfig) -> int:
     return config.deepspeed.stage if config.strategy == "deepspeed" else 0
 
 
-def _get_offloading(config: TrainConfig) -> tuple[bool, bool]:
+def get_offloading(config: TrainConfig) -> tuple[bool, bool]:
     """Returns whether weights are in host memory, and whether gradients and optimizer state are."""
     if config.strategy == "deepspeed":
         return config.deepspeed.offload_param, config.deepspeed.offload_optimizer

@@ -3,16 +3,15 @@
 import logging
 import math
 
-from raylm.models.nf4 import count_original_elements
 from raylm.training.data.workload import Workload
 from raylm.training.planning.duration import estimate_min_seconds
-from raylm.training.planning.memory import NF4
 from raylm.training.planning.search import LayoutEstimate
+from raylm.training.planning.step_time import NETWORK_BYTES_PER_S, count_transfer_bytes
 from raylm.utils.display import warn_once
 
 logger = logging.getLogger(__name__)
 
-_NETWORK_GBIT_PER_S = 100
+_NETWORK_GBIT_PER_S = round(8 * NETWORK_BYTES_PER_S / 1e9)
 _BF16 = 2
 
 
@@ -29,9 +28,8 @@ def warn_about_network(estimate: LayoutEstimate, workload: Workload) -> None:
     step_bytes: float = 2 * gradient_bytes  # an all-reduce sends them twice
     remedy = "raise global_batch_size or use fewer nodes"
     if config.shards_weights and (config.fsdp.shard_size or workers) > node_workers:
-        weight_bytes = (NF4 if config.method.quantized else _BF16) * sum(count_original_elements(module).values())
         num_micro_batches = math.ceil(tokens / (workers * workload.describe_micro_batch(config).tokens))
-        step_bytes = num_micro_batches * (2 * weight_bytes + gradient_bytes)  # both passes gather the weights
+        step_bytes = num_micro_batches * count_transfer_bytes(config, module)
         remedy = "shard only within each node with fsdp.shard_size, if the run fits on one"
     flops = module.count_flops(tokens=tokens, loss_tokens=tokens)
     compute_s = estimate_min_seconds(flops, estimate.machines, precision=estimate.estimator.precision, workers=workers)

@@ -8,7 +8,7 @@ from bisect import bisect_left
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 from functools import cache, partial
-from itertools import accumulate
+from itertools import accumulate, product
 
 import torch
 
@@ -27,11 +27,11 @@ from raylm.trainer.job import Layout
 from raylm.trainer.micro_batches import estimate_packing, find_obstacle, make_packing_options
 from raylm.training.data.idle_workers import MAX_QUIET_IDLING
 from raylm.training.data.workload import Workload, choose_micro_batch_tokens
-from raylm.training.planning.duration import count_extra_flops
 from raylm.training.planning.engines import EngineMemory, estimate_engine_memory
 from raylm.training.planning.estimator import MemoryEstimator, load_estimator
 from raylm.training.planning.hardware import PROCESS_BYTES, Machines
 from raylm.training.planning.memory import Memory
+from raylm.training.planning.step_time import estimate_step_seconds
 from raylm.utils.dtypes import has_native_bf16
 
 MARGIN = 0.1
@@ -40,8 +40,9 @@ _WORKER_STEP_TOKENS = 2048
 """With fewer tokens per step, a GPU mostly waits for Python and for the other GPUs."""
 _LARGER_SIZES = (8192, 4096, 2048)
 _AMPLE_SHARE = 0.7
-"""An unsharded run only spends this share of the memory on speed: first to store its activations, then on larger
-micro-batches. A sharded run gathers the whole model for each micro-batch, so they grow until only `MARGIN` is left."""
+"""An unsharded run only enlarges its micro-batches within this share of the memory, since it gains little from them."""
+_LIGHTER_CHECKPOINTING = (False, 2)
+"""What `gradient_checkpointing=auto` can mean besides recomputing every block. Each costs a trace if it's tried."""
 _BF16_CAPABILITY = (8, 0)
 _CPU = torch.device("cpu")
 
@@ -55,7 +56,7 @@ class LayoutEstimate:
         memory: One worker's memory. It leaves out activations if `is_impossible`, or if they weren't traced.
         required_bytes: The weights, gradients and optimizer state that must be in the memory of a worker's device.
             An engine on the same GPU counts too.
-        stores_activations: See Layout.
+        lighter_checkpointing: See Layout.
     """
 
     config: TrainConfig
@@ -64,7 +65,7 @@ class LayoutEstimate:
     memory: Memory
     required_bytes: int
     engine: EngineMemory
-    stores_activations: bool
+    lighter_checkpointing: bool | int | None
 
     @property
     def layout(self) -> Layout:
@@ -74,7 +75,7 @@ class LayoutEstimate:
             self.config.training.strategy,
             self.config.training.micro_batch_limit,
             self.machines.engine_gpu_share if self.engine.is_shared else 1.0,
-            self.stores_activations,
+            self.lighter_checkpointing,
         )
 
     @property
@@ -180,10 +181,8 @@ def _choose_among(search: "_Search", tiers: Sequence[Sequence[int]], *, traces: 
     tight = []
     for strategy, counts in options:
         candidate = find_fewest(strategy, counts)
-        if candidate.has_room() and strategy in sharded:
-            return search.enlarge(candidate, share=1 - MARGIN)
         if candidate.has_room():
-            return search.store_if_faster(search.enlarge(candidate, share=_AMPLE_SHARE))
+            return search.speed_up(candidate, is_sharded=strategy in sharded)
         tight.append(candidate)
     return min(tight, key=lambda candidate: (candidate.is_impossible, candidate.peak_bytes))
 
@@ -197,7 +196,7 @@ def predict_precision(
 
 
 class _Search:
-    """Lists a run's options, and estimates their memory."""
+    """Lists a run's options, and estimates their memory and time."""
 
     def __init__(self, config: TrainConfig, workload: Workload, machines: Machines) -> None:
         self._has_auto_size = config.training.micro_batch_tokens == "auto"
@@ -230,30 +229,35 @@ class _Search:
         trains_all = not (self._config.method.merges or self._config.method.rotates_blocks)
         return ["auto"], ["deepspeed", "fsdp"] if trains_all and self._supports_zero() else ["fsdp"]
 
-    def enlarge(self, candidate: LayoutEstimate, *, share: float) -> LayoutEstimate:
-        """Returns a layout with the largest micro-batches that fit in a share of the memory."""
-        strategy = candidate.config.training.strategy
-        larger = (self.estimate(strategy, candidate.memory.workers, size) for size in self._list_larger_sizes())
-        return next((grown for grown in larger if grown.has_room(share)), candidate)
+    def speed_up(self, leanest: LayoutEstimate, *, is_sharded: bool) -> LayoutEstimate:
+        """Returns the fastest micro-batch size and gradient checkpointing that fit, for these workers and strategy.
 
-    def store_if_faster(self, recomputing: LayoutEstimate) -> LayoutEstimate:
-        """Returns a layout without gradient checkpointing if there's ample room for it, and it computes less."""
-        is_chosen = self._config.training.gradient_checkpointing == "auto"
-        if not (is_chosen and self._planned.training.gradient_checkpointing and self._covers_activations()):
-            return recomputing
-        if self._engine.is_shared or not recomputing.has_room(_AMPLE_SHARE):
-            return recomputing
-        strategy = recomputing.config.training.strategy
-        for size in (*self._list_larger_sizes(), self._config.training.micro_batch_limit):
-            if size < _WORKER_STEP_TOKENS:
-                break
-            storing = self.estimate(strategy, recomputing.memory.workers, size, stores_activations=True)
-            if storing.has_room(_AMPLE_SHARE) and not storing.estimator.trace_error:
-                return min(storing, recomputing, key=self._count_token_flops)
-        return recomputing
+        Time is cheap to estimate and memory isn't, so it tries the fastest first.
+        """
+        if not self._covers_activations():
+            return leanest
+        strategy = leanest.config.training.strategy
+        num_workers = leanest.memory.workers
+        smallest = self._config.training.micro_batch_limit
+        layouts = [
+            Layout(num_workers, strategy, size, lighter_checkpointing=checkpointing)
+            for size, checkpointing in product([*self._list_larger_sizes(), smallest], self._list_checkpointing())
+        ]
+        for layout in self._sort_by_time(layouts):
+            candidate = self.estimate(strategy, num_workers, layout.micro_batch_tokens, layout.lighter_checkpointing)
+            share = 1 - MARGIN if is_sharded or layout.micro_batch_tokens == smallest else _AMPLE_SHARE
+            if candidate.has_room(share) and not candidate.estimator.trace_error:
+                return candidate
+        return leanest
 
     def estimate(
-        self, strategy: str, num_workers: int, tokens: int = 0, *, traces: bool = True, stores_activations: bool = False
+        self,
+        strategy: str,
+        num_workers: int,
+        tokens: int = 0,
+        lighter_checkpointing: bool | int | None = None,
+        *,
+        traces: bool = True,
     ) -> LayoutEstimate:
         """Estimates the memory needed with this strategy and worker count.
 
@@ -262,9 +266,11 @@ class _Search:
         """
         use_gpu = self._machines.use_gpu
         tokens = tokens or self._config.training.micro_batch_limit
-        layout = Layout(num_workers, strategy, tokens, stores_activations=stores_activations)
+        layout = Layout(num_workers, strategy, tokens, lighter_checkpointing=lighter_checkpointing)
         planned = layout.apply(self._planned)
-        estimator = load_estimator(planned, self._estimator.precision) if stores_activations else self._estimator
+        estimator = self._estimator
+        if lighter_checkpointing is not None:
+            estimator = load_estimator(planned, estimator.precision)
         memory = estimator.estimate(
             planned,
             self._workload.describe_micro_batch(self._planned) if traces else None,
@@ -281,15 +287,22 @@ class _Search:
         workers = num_workers if use_gpu and requested == "auto" else requested
         chosen = replace(layout, num_workers=workers).apply(self._config)
         return LayoutEstimate(
-            chosen, self._machines, estimator, memory, required_bytes, self._engine, stores_activations
+            chosen, self._machines, estimator, memory, required_bytes, self._engine, lighter_checkpointing
         )
 
     def _list_larger_sizes(self) -> list[int]:
         """Returns the micro-batch sizes to try, largest first."""
-        if not (self._has_auto_size and self._covers_activations()):
+        if not self._has_auto_size:
             return []
         largest = getattr(self._model_config.get_text_config(), "attention_chunk_size", None) or _LARGER_SIZES[0]
         return [size for size in _LARGER_SIZES if self._config.training.micro_batch_limit < size <= largest]
+
+    def _list_checkpointing(self) -> list[bool | int | None]:
+        """Returns the values of `Layout.lighter_checkpointing` to try. A GPU that vLLM shares has nothing to spare."""
+        is_open = self._config.training.gradient_checkpointing == "auto"
+        if is_open and self._planned.training.gradient_checkpointing and not self._engine.is_shared:
+            return [None, *_LIGHTER_CHECKPOINTING]
+        return [None]
 
     def _covers_activations(self) -> bool:
         """Returns whether the plan counts a GPU's activations well enough to spend memory on them."""
@@ -302,20 +315,33 @@ class _Search:
             attention = select_attention(config.model, self._model_config, _CPU, precision="fp32")
         return attention not in MASKED  # a mask grows with the square of the micro-batch size
 
-    def _count_token_flops(self, candidate: LayoutEstimate) -> float:
-        """Returns a layout's operations per token. Smaller micro-batches repeat shared prefixes more often."""
-        config = candidate.layout.apply(self._planned)
+    def _sort_by_time(self, layouts: Sequence[Layout]) -> list[Layout]:
+        """Returns layouts with the same workers, the fastest first. Ties keep their order."""
+        configs = {layout: layout.apply(self._planned) for layout in layouts}
+        by_size = {layout.micro_batch_tokens: config for layout, config in configs.items()}
+        ratios = {size: self._estimate_computed_ratio(config) for size, config in by_size.items()}
+
+        def estimate_seconds(layout: Layout) -> float:
+            return estimate_step_seconds(
+                configs[layout],
+                self._estimator.module,
+                self._workload,
+                self._machines,
+                precision=self._estimator.precision,
+                computed_ratio=ratios[layout.micro_batch_tokens],
+            )
+
+        return sorted(layouts, key=estimate_seconds)
+
+    def _estimate_computed_ratio(self, config: TrainConfig) -> float:
+        """Returns the share of the tokens that's computed. Smaller micro-batches repeat shared prefixes more often."""
         workload = self._workload
-        module = self._estimator.module
-        if find_obstacle(config, unwrap_model(module.model)):
-            computed_ratio = 1.0
-        elif config.objective.is_online:
-            computed_ratio = workload.estimate_rollout_sharing(config)
-        else:
-            options = make_packing_options(config, self._model_config, shares_prefixes=True)
-            computed_ratio = estimate_packing(workload.table, workload.order, options).computed_ratio
-        extra_flops = count_extra_flops(module, config, workload.table.lengths, computed_ratio=computed_ratio)
-        return module.count_flops(tokens=computed_ratio, loss_tokens=0) + extra_flops
+        if find_obstacle(config, unwrap_model(self._estimator.module.model)):
+            return 1.0
+        if config.objective.is_online:
+            return workload.estimate_rollout_sharing(config)
+        options = make_packing_options(config, self._model_config, shares_prefixes=True)
+        return estimate_packing(workload.table, workload.order, options).computed_ratio
 
     def _count_busy_workers(self, num_gpus: int) -> int:
         """Returns how many of a node's GPUs a step can keep busy."""

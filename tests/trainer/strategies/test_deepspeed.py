@@ -7,6 +7,7 @@ import torch
 
 from benchmarks.zero_vs_stock import LMFLOW, ZeroCase, run_case, save_model
 from raylm.config.train import TrainConfig
+from raylm.models.structure import get_decoder_blocks
 from raylm.training.callbacks import Callback, Run, StepResult
 from tests.support.ranks import Ranks, train_rank
 from tests.trainer.support import Rows, make_config, run_in_process
@@ -34,6 +35,41 @@ def test_the_gradient_keeps_its_scale_when_the_number_of_rounds_varies(
     for name in ("train/loss", "train/grad_norm"):
         found, wanted = ([line[name] for line in run if name in line] for run in (lines, expected))
         assert found == pytest.approx(wanted, rel=1e-4)
+
+
+class OverwritesWeights(Callback):
+    """Shrinks the weights between steps, as online training swaps them, and logs a block's bytes per element."""
+
+    def before_step(self, run: Run) -> None:
+        for weights in run.strategy.get_local_weights():
+            weights.mul_(0.9)
+        run.strategy.refresh_gathered_weights()
+
+    def after_step(self, run: Run, result: StepResult) -> None:
+        block = get_decoder_blocks(run.model)[0]
+        run.log({"my/matrix": block.mlp.up_proj.weight.itemsize, "my/norm": block.input_layernorm.weight.itemsize})
+
+
+@pytest.mark.parametrize(
+    "method",
+    [["method=full", "gradient_checkpointing=2"], ["method=lisa", "num_active_layers=1", "lisa.interval_steps=2"]],
+    ids=["full", "lisa"],
+)
+def test_matrices_stay_in_bf16_once_gathered_and_the_steps_are_the_same(
+    method: list[str], pool: Ranks, tiny_model_dir: Path, tmp_path: Path
+) -> None:
+    """The reference offloads its parameters, so DeepSpeed widens the gathered matrices to fp32."""
+    settings = [*SGD, *method, "strategy=deepspeed", "num_workers=2", "precision=bf16", "max_steps=4"]
+    settings += ["check_gradients=true", f"training.callbacks=['{__name__}:OverwritesWeights']"]
+    rounded, widened = (
+        pool.run(2, train_rank, make_config(tiny_model_dir, tmp_path / name, *settings, name), Rows())[0]
+        for name in ("offload_param=false", "offload_param=true")
+    )
+    for lines, sizes in ((rounded, (2, 4)), (widened, (4, 4))):
+        assert {(line["my/matrix"], line["my/norm"]) for line in lines if "my/norm" in line} == {sizes}
+    for name in ("train/loss", "train/grad_norm"):
+        found, wanted = ([line[name] for line in run if name in line] for run in (rounded, widened))
+        assert found == pytest.approx(wanted, rel=1e-5)
 
 
 @pytest.mark.integration

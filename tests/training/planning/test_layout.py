@@ -28,6 +28,7 @@ from tests.support.machines import (
     A100,
     H100,
     MODELS,
+    RTX_4090,
     T4,
     describe_machines,
     describe_online_machines,
@@ -125,18 +126,15 @@ def test_a_sharded_run_spends_more_memory_on_micro_batches(describe: Describe, s
         ([], True),
         ([FULL], True),
         (["method=lisa"], True),
-        (["micro_batch_tokens=2048"], True),
-        (["micro_batch_tokens=2047"], False),
+        (["micro_batch_tokens=1024"], True),
+        (["strategy=fsdp"], True),
+        ([FULL, "strategy=deepspeed"], True),
         (["gradient_checkpointing=true"], False),
-        (["strategy=fsdp"], False),
-        ([FULL, "strategy=deepspeed"], False),
         (["attention=eager"], False),
     ],
     ids=str,
 )
-def test_an_unsharded_run_with_room_stores_its_activations(
-    describe: Describe, settings: list[str], expected: bool
-) -> None:
+def test_a_run_with_room_stores_its_activations(describe: Describe, settings: list[str], expected: bool) -> None:
     config = describe(*settings)
     estimate = search_layouts(config, describe_workload(config), cards(79, 2))
     chosen = estimate.layout.apply(config.replace_auto(global_batch_size=1, num_epochs=1))
@@ -148,16 +146,55 @@ def test_lisa_with_frozen_embeddings_plans_for_all_blocks_activations(describe: 
     """Any interval can draw the first block."""
     configs = [describe("method=lisa", "num_active_layers=1", *more) for more in ([], ["freeze=[embed_tokens]"])]
     trained, frozen = (search_layouts(config, describe_workload(config), cards(79, 1)) for config in configs)
-    assert frozen.stores_activations
+    assert frozen.lighter_checkpointing is False
     assert frozen.memory.activations > 0.9 * trained.memory.activations
 
 
-def test_activations_are_stored_within_70_percent_of_the_memory(describe: Describe) -> None:
-    config = describe("micro_batch_tokens=2048")
+@pytest.mark.parametrize(("setting", "next_setting"), [(False, 2), (2, "auto")])
+def test_more_is_recomputed_until_a_tenth_of_the_memory_is_free(
+    describe: Describe, setting: int, next_setting: int | str
+) -> None:
+    config = describe("micro_batch_tokens=4096")
     workload = describe_workload(config)
-    gib = search_layouts(config, workload, cards(79, 1)).peak_bytes / GIB / 0.7
-    assert search_layouts(config, workload, cards(gib + 0.01, 1)).stores_activations
-    assert not search_layouts(config, workload, cards(gib - 0.01, 1)).stores_activations
+    fixed = config.replace({"training.gradient_checkpointing": setting})
+    gib = search_layouts(fixed, workload, cards(79, 1)).peak_bytes / GIB / 0.9
+    roomy, tight = (search_layouts(config, workload, cards(gib + change, 1)).config for change in (0.01, -0.01))
+    assert (roomy.training.gradient_checkpointing, tight.training.gradient_checkpointing) == (setting, next_setting)
+
+
+@pytest.mark.parametrize(("gpu", "stores"), [(H100, True), (RTX_4090, False)], ids=["NVLink", "PCIe"])
+def test_a_slow_link_favors_fewer_micro_batches_over_storing(describe: Describe, gpu: Gpu, stores: bool) -> None:
+    """There's room to store the activations of 4,096 tokens, but each micro-batch gathers all the weights."""
+    settings = (FULL, "strategy=fsdp", "global_batch_size=256")
+    storing = describe(*settings, "gradient_checkpointing=false", "micro_batch_tokens=4096")
+    workload = describe_workload(storing)
+    num_bytes = search_layouts(storing, workload, describe_machines(gpu, 8)).peak_bytes / 0.89
+    machines = describe_machines(replace(gpu, memory_bytes=round(num_bytes)), 8)
+    layout = search_layouts(describe(*settings), workload, machines).layout
+    assert (layout.lighter_checkpointing is False, layout.micro_batch_tokens) == (stores, 4096 if stores else 8192)
+
+
+@pytest.mark.parametrize(
+    ("model", "method", "machines", "expected"),
+    [
+        ("Llama 8B", "full", describe_machines(H100, 8), (8, "deepspeed", 4096, False)),
+        ("Qwen3 4B", "lora", describe_machines(RTX_4090, 1), (1, "single", 1024, False)),
+        ("Llama 8B", "lora", describe_machines(RTX_4090, 1), (1, "single", 1024, 2)),
+    ],
+)
+def test_popular_runs_recompute_no_more_than_they_must(
+    tmp_path: Path, model: str, method: str, machines: Machines, expected: tuple[int, str, int, int]
+) -> None:
+    config = describe_run(MODELS[model], tmp_path, f"method={method}")
+    estimate = search_layouts(config, describe_workload(config), machines)
+    assert (*get_choice(estimate), estimate.lighter_checkpointing) == expected
+    assert estimate.has_room()
+
+
+def test_fp16_saves_copies_of_the_frozen_bf16_matrices(describe: Describe) -> None:
+    configs = [describe("gradient_checkpointing=false", f"precision={name}") for name in ("bf16", "fp16")]
+    bf16, fp16 = (search_layouts(config, describe_workload(config), cards(79, 1)).memory for config in configs)
+    assert fp16.peak - bf16.peak > 0.9 * bf16.weights
 
 
 @pytest.mark.parametrize(("num_shared", "expected"), [(0, True), (1900, False)])
@@ -171,7 +208,7 @@ def test_activations_are_recomputed_if_smaller_micro_batches_would_share_less(
     storing = config.replace({"training.gradient_checkpointing": False, "training.micro_batch_tokens": 2048})
     gib = search_layouts(storing, workload, cards(79, 1)).peak_bytes / GIB / 0.7
     estimate = search_layouts(config, workload, cards(1.05 * gib, 1))
-    assert (estimate.stores_activations, estimate.layout.micro_batch_tokens == 2048) == (expected, expected)
+    assert (estimate.lighter_checkpointing is False, estimate.layout.micro_batch_tokens == 2048) == (expected, expected)
 
 
 @pytest.mark.parametrize(("settings", "expected"), [([], False), (["num_workers=1", "rollout.num_engines=1"], True)])
@@ -179,7 +216,7 @@ def test_a_gpu_that_is_shared_with_vllm_recomputes(describe: Describe, settings:
     config = describe(*GRPO, *settings)
     machines = describe_online_machines(config, H100, 2 if settings else 1)
     estimate = search_layouts(config, describe_workload(config), machines)
-    assert (estimate.engine.is_shared, estimate.stores_activations) == (not expected, expected)
+    assert (estimate.engine.is_shared, estimate.lighter_checkpointing is False) == (not expected, expected)
 
 
 @pytest.mark.parametrize(("gib", "num_workers"), [(79, 1), (12, 2), (8, 3)])
@@ -210,14 +247,15 @@ def test_the_arithmetic_is_at_least_an_exact_trace(describe: Describe, settings:
 
 
 @pytest.mark.parametrize(
-    ("machines", "num_traces"), [(cards(12, 8), 1), (Machines(host_bytes=99 * GIB, use_gpu=False), 0)]
+    ("machines", "num_traces"), [(cards(14, 8), 2), (Machines(host_bytes=99 * GIB, use_gpu=False), 0)]
 )
-def test_a_choice_traces_once_on_gpus_and_never_on_cpus(
+def test_a_choice_traces_once_per_checkpointing_mode_on_gpus_and_never_on_cpus(
     describe: Describe, machines: Machines, num_traces: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     calls = []
     trace = estimator.trace_micro_batch
     monkeypatch.setattr(estimator, "trace_micro_batch", lambda *args, **sizes: calls.append(1) or trace(*args, **sizes))
+    estimator._load_cached.cache_clear()
     config = describe(FULL, "max_seq_len=777")
     estimate = check_memory(config, describe_workload(config), machines)
     assert (len(calls), estimate.memory.workers) == (num_traces, 8 if machines.use_gpu else 1)

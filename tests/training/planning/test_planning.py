@@ -320,8 +320,9 @@ def test_a_plan_for_gpus_has_checkpointing_if_needed_and_saves_more_by_offloadin
     settings = ["cluster.use_gpu=true", *large_micro_batch]
     roomy = plan_three_blocks(*settings, "num_workers=2", memory_gib=80)
     assert "checkpointing   false" in format_plan(roomy)
-    assert next(row for row in roomy.memory if row.name == "fsdp").activations < roomy.chosen.activations
-    tight = plan_three_blocks(*settings, memory_gib=roomy.chosen.peak / 2**30)
+    assert next(row for row in roomy.memory if row.name == "fsdp").activations == roomy.chosen.activations
+    recomputing = plan_three_blocks(*settings, "gradient_checkpointing=true", memory_gib=80)
+    tight = plan_three_blocks(*settings, memory_gib=recomputing.chosen.peak / 2**30 / 0.899)
     assert "checkpointing   true" in format_plan(tight)
     peak_gib = tight.chosen.peak / 2**30
     assert plan_three_blocks(*settings, "training.gradient_checkpointing=offload", memory_gib=0.99 * peak_gib).fits

@@ -1,0 +1,106 @@
+"""Estimates a step's time on a GPU, so that the planner can rank micro-batch sizes and gradient checkpointing modes.
+
+A micro-batch takes as long as the slowest of three things that overlap: the GPU's work, Python's kernel launches, and
+communication. The speeds are assumed, because measuring a GPU would leave a CUDA context on it for the whole run. So
+the result is only good for comparisons, and `raylm plan` shows a range instead (duration.py).
+"""
+
+import math
+from dataclasses import dataclass
+
+from raylm.config.train import TrainConfig
+from raylm.models.nf4 import count_original_elements
+from raylm.models.structure import get_decoder_blocks
+from raylm.objectives.module import LossModule
+from raylm.training.data.workload import Workload
+from raylm.training.planning.duration import count_extra_flops
+from raylm.training.planning.hardware import Machines
+from raylm.training.planning.memory import NF4, get_offloading
+
+NETWORK_BYTES_PER_S = 100e9 / 8
+_PCIE_BYTES_PER_S = 15e9
+_BF16 = 2
+_MATMUL_SHARE = 0.65
+"""The share of a block's time that its large matmuls take, as counted by benchmarks/gpu_estimate.py."""
+_FP32_SLOWDOWN = 10
+_GRADIENT_BYTES = 24
+"""Memory traffic per trained fp32 weight in a micro-batch: rounding it, widening its gradient, and accumulating."""
+_BLOCK_LAUNCH_S = 160 * 12e-6
+_RECOMPUTATION_LAUNCH_S = 64 * 12e-6
+"""Python's time for a Llama block with LoRA, and for repeating its forward pass, at 12 µs per kernel."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Speeds:
+    """What a GPU reaches in 16-bit matmuls, in its own memory, and with the other GPUs of its node."""
+
+    flops_per_s: float
+    memory_bytes_per_s: float
+    link_bytes_per_s: float
+
+
+_A100 = _Speeds(250e12, 1.7e12, 200e9)
+_H100 = _Speeds(700e12, 2.8e12, 350e9)
+_RTX_4090 = _Speeds(150e12, 0.9e12, _PCIE_BYTES_PER_S)
+_NVLINK_SPEEDS = {(8, 0): _A100, (9, 0): _H100, (10, 0): _H100, (10, 3): _H100}
+"""Data center GPUs by compute capability. Any other counts as an RTX 4090."""
+
+
+def estimate_step_seconds(
+    config: TrainConfig,
+    module: LossModule,
+    workload: Workload,
+    machines: Machines,
+    *,
+    precision: str,
+    computed_ratio: float,
+) -> float:
+    """Returns the time of an average step's micro-batches, without the loss.
+
+    Args:
+        config: The settings, with `auto` resolved.
+        computed_ratio: The fraction of tokens that remains after sharing prefixes.
+    """
+    assert machines.gpu
+    speeds = _NVLINK_SPEEDS.get(machines.gpu.capability, _RTX_4090)
+    tokens = workload.count_step_tokens(config) / config.cluster.max_workers
+    num_micro_batches = math.ceil(tokens * computed_ratio / workload.describe_micro_batch(config).tokens)
+
+    token_flops = module.count_flops(tokens=computed_ratio, loss_tokens=0)
+    token_flops += count_extra_flops(module, config, workload.table.lengths, computed_ratio=computed_ratio)
+    flops_per_s = _MATMUL_SHARE * speeds.flops_per_s / (_FP32_SLOWDOWN if precision == "fp32" else 1)
+    weight_bytes = 2 * _BF16 * _count_weights(module) + _GRADIENT_BYTES * _count_trained(module)
+    gpu_s = tokens * token_flops / flops_per_s + num_micro_batches * weight_bytes / speeds.memory_bytes_per_s
+
+    interval = config.training.checkpointing_interval
+    block_s = _BLOCK_LAUNCH_S + (_RECOMPUTATION_LAUNCH_S / interval if interval else 0)
+    launch_s = num_micro_batches * len(get_decoder_blocks(module.model)) * block_s
+
+    transfer_s = num_micro_batches * count_transfer_bytes(config, module) / _find_link_speed(config, machines, speeds)
+    return max(gpu_s, launch_s, transfer_s)
+
+
+def count_transfer_bytes(config: TrainConfig, module: LossModule) -> float:
+    """Returns the bytes that a rank exchanges for each micro-batch. Unsharded gradients are sent once per step."""
+    gradient_bytes = _BF16 * _count_trained(module)
+    if config.shards_weights:  # both passes gather the weights
+        return 2 * (NF4 if config.method.quantized else _BF16) * _count_weights(module) + gradient_bytes
+    return gradient_bytes if config.strategy == "deepspeed" and config.deepspeed.stage == 2 else 0
+
+
+def _find_link_speed(config: TrainConfig, machines: Machines, speeds: _Speeds) -> float:
+    """Returns the bytes per second of the slowest link that shards cross."""
+    num_shards = config.fsdp.shard_size or config.cluster.max_workers
+    if num_shards > machines.count_node_workers(num_shards):
+        return NETWORK_BYTES_PER_S
+    if any(get_offloading(config)):  # each rank copies only its own shard
+        return min(speeds.link_bytes_per_s, num_shards * _PCIE_BYTES_PER_S)
+    return speeds.link_bytes_per_s
+
+
+def _count_weights(module: LossModule) -> int:
+    return sum(count_original_elements(module).values())
+
+
+def _count_trained(module: LossModule) -> int:
+    return sum(parameter.numel() for parameter in module.parameters() if parameter.requires_grad)
