@@ -9,7 +9,7 @@ import time
 from collections.abc import Hashable, Iterator
 from contextlib import contextmanager
 from functools import lru_cache
-from pathlib import Path
+from pathlib import Path, PurePath
 from typing import TYPE_CHECKING, Literal
 from urllib.parse import parse_qsl, urlsplit
 
@@ -53,16 +53,26 @@ def format_path(path: str) -> str:
     return str(make_job_paths_relative(path))
 
 
+def resolve_location(location: str) -> str:
+    """Returns a path as an absolute one without links, even if it doesn't exist. A URL is returned unchanged."""
+    return location if get_scheme(location) else str(Path(location).expanduser().resolve())
+
+
+def make_comparable(location: str) -> PurePath:
+    """Returns a form that's equal for all spellings of a location, and tells whether one is inside another."""
+    return PurePath(format_path(location) if get_scheme(location) else resolve_location(location))
+
+
 def check_url(path: str) -> None:
-    """Raises DataError if a URL contains a password, or was written by raylm without its query."""
+    """Raises StorageError if a URL contains a password, or was written by raylm without its query."""
     if has_hidden_part(path):
-        raise DataError(
+        raise StorageError(
             format_path(path),
             "has no query string: raylm strips it from saved URLs because it may contain a signature.",
             "Set the full URL again, for example data='https://host/file.jsonl?signature=…'.",
         )
     if ":" in split_url(path)[0].rpartition("@")[0]:
-        raise DataError(
+        raise StorageError(
             format_path(path),
             "contains a password, which would appear in logs and run directories.",
             "Remove it: credentials come from the environment (docs/data.md).",
@@ -78,6 +88,11 @@ def get_suffix(path: str) -> str:
     """Returns the file extension, ignoring compression: `.jsonl` for `a/b.jsonl.gz?x=y`."""
     suffixes = [suffix.lower() for suffix in Path(get_object_key(path)).suffixes]
     return next((suffix for suffix in reversed(suffixes) if suffix not in COMPRESSIONS), "")
+
+
+def get_compression(path: str) -> str | None:
+    """Returns the codec that a file's extension names, or None."""
+    return COMPRESSIONS.get(Path(get_object_key(path)).suffix.lower())
 
 
 def split_url(path: str) -> tuple[str, str, str]:
@@ -106,7 +121,7 @@ def resolve_filesystem(path: str, *, is_slow: bool = False) -> "tuple[FileSystem
         is_slow: Whether a response may take minutes.
 
     Raises:
-        DataError: The URL contains a password or was saved without its query, or Arrow can't open the file system.
+        StorageError: The URL fails `check_url`, or Arrow can't open the file system.
     """
     check_url(path)
     bucket, key, options = split_url(path)
@@ -118,7 +133,7 @@ def resolve_filesystem(path: str, *, is_slow: bool = False) -> "tuple[FileSystem
         system, root = _connect(url, is_slow, (os.getpid(), environment, time.monotonic() // _REUSE_S))
     except (OSError, ValueError, NotImplementedError) as error:  # the last: missing in this build of Arrow
         problem = describe_io_error(error).replace(url, format_path(url))
-        raise DataError(format_path(path), f"cannot be reached: {problem}.", "Check the URL.") from None
+        raise StorageError(format_path(path), f"cannot be reached: {problem}.", "Check the URL.") from None
     return system, f"{root.rstrip('/')}/{key}".rstrip("/")
 
 
@@ -199,14 +214,14 @@ def as_os_error() -> Iterator[None]:
 
 
 @contextmanager
-def as_data_error(path: str, action: Literal["read", "written"]) -> Iterator[None]:
+def as_data_error(path: object, action: Literal["read", "written"]) -> Iterator[None]:
     """Converts any failure to read or write a dataset's file or folder to DataError."""
     try:
         with as_os_error():
             yield
     except OSError as error:
         remedy = "Check the path and permissions." if action == "read" else "Check disk space and permissions."
-        raise DataError(format_path(path), f"cannot be {action}: {describe_io_error(error)}.", remedy) from None
+        raise DataError(format_path(str(path)), f"cannot be {action}: {describe_io_error(error)}.", remedy) from None
 
 
 def describe_io_error(error: BaseException) -> str:

@@ -10,7 +10,7 @@ from raylm.config.train import TrainConfig
 from raylm.runs.attempts import Attempt
 from raylm.runs.checkpoints.layout import CheckpointMeta, read_meta
 from raylm.runs.run_dir import RunDir
-from raylm.storage.remote_path import AnyPath
+from raylm.storage.paths import AnyPath
 
 if TYPE_CHECKING:
     from raylm.data.batching.sampler import WindowStart
@@ -129,10 +129,6 @@ class WorkerJob:
     def read_start(self) -> CheckpointMeta:
         """Returns the description of `start_from`, or an empty one without a checkpoint."""
         return read_meta(self.start_from) if self.start_from else CheckpointMeta(0)
-
-    def read_start_step(self) -> int:
-        """Returns the step of `start_from`, or 0 without a checkpoint."""
-        return self.read_start().step
 
     def read_window_start(self) -> "WindowStart":
         """Returns where to start reading the data when resuming from `start_from`."""

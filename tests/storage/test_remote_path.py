@@ -18,13 +18,11 @@ from raylm.runs.checkpoints.state import TensorRange
 from raylm.runs.checkpoints.writer import CheckpointWriter
 from raylm.runs.run_dir import delete_run
 from raylm.serving.lora.store import AdapterStore
-from raylm.storage.remote_path import (
+from raylm.storage.paths import (
     AnyPath,
-    RemotePath,
     copy_file,
     delete_path,
     list_names,
-    make_folder,
     move_file,
     parse_path,
     read_file_size,
@@ -32,6 +30,7 @@ from raylm.storage.remote_path import (
     to_location,
     write_file,
 )
+from raylm.storage.remote_path import RemotePath
 from tests.data.remote_support import FORMATS, LINES, ROWS, paths, read, values_of
 from tests.support.source_files import FILES, ROOT
 
@@ -40,7 +39,7 @@ in_buckets = pytest.mark.parametrize("store", ["s3", "gs"], indirect=True)
 
 def fill(store: AnyPath, *names: str, content: bytes = LINES) -> None:
     for name in names:
-        make_folder((store / name).parent)
+        (store / name).parent.mkdir(parents=True, exist_ok=True)
         write_file(store / name, content)
 
 
@@ -85,7 +84,8 @@ def test_a_missing_file_is_not_found(store: AnyPath) -> None:
 def test_files_keep_their_bytes(
     store: AnyPath, content: bytes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raylm.storage.remote_path.CHUNK_BYTES", 300_000)
+    for module in ("paths", "remote_path"):
+        monkeypatch.setattr(f"raylm.storage.{module}.CHUNK_BYTES", 300_000)
     (tmp_path / "source").write_bytes(content)
     fill(store, "b.gz")
     version = read_file_version(store / "b.gz")
@@ -132,7 +132,7 @@ def test_dataset_folders_and_patterns(store: AnyPath) -> None:
 
 
 def test_snapshots_of_objects_are_reused_and_deleted(store: AnyPath, tmp_path: Path) -> None:
-    folder = SnapshotFolder(store) if isinstance(store, Path) else SnapshotFolder(tmp_path, store.url)
+    folder = SnapshotFolder(store)
     fill(store, "mine/a", ".copying.1/lock")
     first, second = (folder.save_object(DataObject("data", 0, ROWS, {})) for _ in range(2))
     assert (first.is_new, second.is_new) == (True, False)

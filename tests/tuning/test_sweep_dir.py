@@ -17,7 +17,7 @@ from raylm.runs.checkpoints.layout import list_checkpoints
 from raylm.runs.resolve import resolve_model
 from raylm.runs.storage import check_ownership, open_existing_run
 from raylm.storage.filesystem import join_url
-from raylm.storage.remote_path import parse_path
+from raylm.storage.paths import parse_path
 from raylm.tuning.results import finish_sweep, prune_trials
 from raylm.tuning.run import choose_output
 from raylm.tuning.sweep_dir import SweepDir

@@ -30,7 +30,7 @@ from raylm.runs.metrics import METRICS_FILE
 from raylm.runs.outputs import check_uploads, is_occupied, stage_output
 from raylm.runs.run_dir import RunDir
 from raylm.runs.storage import open_existing_run, upload_history
-from raylm.storage.remote_path import AnyPath, to_location
+from raylm.storage.paths import AnyPath, to_location
 from raylm.trainer.channel import open_channel
 from raylm.trainer.job import WorkerJob, WorkerResult
 from raylm.trainer.supervisor import Supervisor
@@ -201,7 +201,7 @@ def _export_in_task(
     if output:
         check_uploads(output)  # this node has its own credentials
     with ExitStack() as stack, open_channel(supervisor) as channel:
-        local = stack.enter_context(open_existing_run(run.uri or run.path, _CARD_FILES))
+        local = stack.enter_context(open_existing_run(run.store, _CARD_FILES))
         here = replace(run, path=local.path) if run.uri else run
         return _export_here(config, here, checkpoint, output, channel.send, is_driver=False)
 
