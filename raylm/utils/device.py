@@ -82,10 +82,10 @@ def measure_peak_flops(precision: str, device: torch.device) -> float:
         begun = time.perf_counter()
         repeats = 0
         while repeats < 3 or time.perf_counter() - begun < _PEAK_S:
-            _synchronize(device)
+            synchronize(device)
             started = time.perf_counter()
             torch.mm(left, right)
-            _synchronize(device)
+            synchronize(device)
             seconds = time.perf_counter() - started
             best = max(best, 2 * size**3 / seconds)
             repeats += 1
@@ -179,7 +179,8 @@ def choose_device_with_room(device: torch.device, num_bytes: int) -> torch.devic
     return device if num_bytes <= free_bytes + cached_bytes else torch.device("cpu")
 
 
-def _synchronize(device: torch.device) -> None:
+def synchronize(device: torch.device) -> None:
+    """Waits until a GPU has finished all queued work."""
     if device.type == "cuda":
         torch.cuda.synchronize(device)
 

@@ -16,6 +16,7 @@ Gradients are sent in `communication_data_type`, and accumulated in fp32.
 Stage 3 widens every gathered weight to its shard's data type, only for autocast to round it again, and its engine takes
 just one type. So once the engine has started, the blocks' matrices are gathered from bf16 copies of their shards, which
 are refreshed after each update. That costs 2 bytes per sharded weight, and saves all conversions of full matrices.
+Norms, routers and adapters have no copies, and are gathered in fp32.
 """
 
 import contextlib
@@ -35,6 +36,7 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from raylm.data.batching.batch import PackedBatch, append_sequences
+from raylm.models.experts.routers import find_routers
 from raylm.models.precision import select_autocast_matrices, select_weights_kept_as_stored
 from raylm.models.structure import get_decoder_blocks, get_untied_embeddings, unwrap_model
 from raylm.models.vision import get_vision_modules
@@ -48,7 +50,7 @@ from raylm.runs.checkpoints.state import (
 )
 from raylm.trainer.strategies.base import BuildOptimizer, GradientVisitor, Strategy
 from raylm.trainer.strategies.sharded_optimizer import ParameterShard, RangeOptimizer, ShardedOptimizer
-from raylm.utils.device import avoid_pinned_rounding, release_pinned_memory
+from raylm.utils.device import avoid_pinned_rounding, release_pinned_memory, synchronize
 from raylm.utils.dtypes import DTYPES
 
 if TYPE_CHECKING:
@@ -126,7 +128,7 @@ class DeepspeedStrategy(Strategy):
         for block in get_decoder_blocks(self.module.model):
             matrices = [parameter for parameter in block.parameters() if parameter.ndim > 1]
             if all(parameter.requires_grad for parameter in matrices):  # adapters are gathered in fp32, see fsdp.py
-                for parameter in matrices:
+                for parameter in set(matrices) - _select_router_weights(block):
                     parameter.comm_dtype = DTYPES[precision]  # data type in which DeepSpeed gathers it
         _, head = get_untied_embeddings(self.module.model)
         if head and head.weight.requires_grad:  # the loss rounds it anyway
@@ -151,13 +153,16 @@ class DeepspeedStrategy(Strategy):
             if matrix.ds_persist:  # DeepSpeed gathers these small ones within its step, before a copy is refreshed
                 continue
             master = self._master_shards[matrix] = matrix.ds_tensor
-            matrix.ds_tensor = master.detach().to(dtype)
+            matrix.ds_tensor = torch.empty_like(master, dtype=dtype)
             vars(matrix.ds_tensor).update(vars(master))  # DeepSpeed's attributes, such as `ds_numel`
             matrix.data = matrix.data.to(dtype)
+        self._refresh_copies()
 
     def _refresh_copies(self) -> None:
         for matrix, master in self._master_shards.items():
             matrix.ds_tensor.copy_(master.detach())
+        if self._master_shards:  # DeepSpeed gathers on its own CUDA stream, which doesn't wait for these copies
+            synchronize(self.device)
 
     def _get_shard(self, parameter: nn.Parameter) -> Tensor:
         """Returns this rank's fp32 shard of a trainable parameter in stage 3."""
@@ -403,7 +408,7 @@ class _UpdateHook(torch.optim.Optimizer):
 
 def select_rounded_matrices(module: LossModule, config: Mapping[str, Any], precision: str) -> list[nn.Parameter]:
     """Returns the matrices that ZeRO-3 gathers from bf16 copies of their shards: those that only autocast's products
-    read, in blocks without adapters or frozen matrices. The module must not be sharded yet.
+    read, except routers, in blocks without adapters or frozen matrices. The module must not be sharded yet.
 
     It's empty with offloading, which is for runs that can't spare the memory, and if gradients are to be sent in fp32,
     because DeepSpeed wouldn't widen them.
@@ -419,7 +424,7 @@ def select_rounded_matrices(module: LossModule, config: Mapping[str, Any], preci
     selected: set[nn.Parameter] = set()
     for block in get_decoder_blocks(module.model):
         if (matrices := select_autocast_matrices(block)) <= trainable:
-            selected |= matrices
+            selected |= matrices - _select_router_weights(block)
     return [parameter for parameter in module.parameters() if parameter in selected]
 
 
@@ -438,6 +443,11 @@ def init_deepspeed(device: torch.device) -> ModuleType:
         with contextlib.redirect_stdout(io.StringIO()):
             deepspeed.init_distributed(dist_backend=dist.get_backend(), auto_mpi_discovery=False)
     return deepspeed
+
+
+def _select_router_weights(block: nn.Module) -> set[nn.Parameter]:
+    """Returns the weights that choose a token's experts. Some routers turn autocast off, to break near ties in fp32."""
+    return {weight for router in find_routers(block) for weight in router.parameters()}
 
 
 def _is_relevant(record: logging.LogRecord) -> bool:

@@ -114,11 +114,12 @@ class MemoryEstimator:
         """Returns what the trace leaves out for a strategy: the blocks' gradients, and autocast's 16-bit weights."""
         if config.strategy == "fsdp":
             return 0
-        total = _count_trained_bytes(self._blocks)  # blocks may share weights
-        extra = 0 if config.strategy == "deepspeed" and config.deepspeed.stage > 1 else total
-        if self._converts:
-            stored = sum(map(_count_trained_bytes, list_storing_blocks(self._blocks, config.training)))
-            extra += min(total, stored + max(map(_count_trained_bytes, self._blocks))) // 2
+        gradients = sum(weight.nbytes for weight in self._blocks.parameters() if weight.requires_grad)
+        extra = 0 if config.strategy == "deepspeed" and config.deepspeed.stage > 1 else gradients
+        if self._converts:  # under DeepSpeed, the blocks that LISA freezes are fp32 too
+            total = _count_fp32_bytes(self._blocks)  # blocks may share weights
+            stored = sum(map(_count_fp32_bytes, list_storing_blocks(self._blocks, config.training)))
+            extra += min(total, stored + max(map(_count_fp32_bytes, self._blocks))) // 2
         return extra
 
     def _count_recast_bytes(self, config: TrainConfig) -> int:
@@ -130,8 +131,8 @@ class MemoryEstimator:
         return sum(matrix.nbytes for matrix in matrices if matrix.dtype not in (torch.float32, DTYPES[self.precision]))
 
 
-def _count_trained_bytes(module: torch.nn.Module) -> int:
-    return sum(weight.nbytes for weight in module.parameters() if weight.requires_grad)
+def _count_fp32_bytes(module: torch.nn.Module) -> int:
+    return sum(weight.nbytes for weight in module.parameters() if weight.dtype == torch.float32)
 
 
 @dataclass(frozen=True, slots=True)

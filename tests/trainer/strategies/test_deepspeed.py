@@ -7,9 +7,11 @@ import torch
 
 from benchmarks.zero_vs_stock import LMFLOW, ZeroCase, run_case, save_model
 from raylm.config.train import TrainConfig
+from raylm.models.experts.routers import find_routers
 from raylm.models.structure import get_decoder_blocks
 from raylm.training.callbacks import Callback, Run, StepResult
 from tests.support.ranks import Ranks, train_rank
+from tests.trainer.strategies.support import save_model_with_experts
 from tests.trainer.support import Rows, make_config, run_in_process
 
 SGD = ("optimizer.name=sgd", "optimizer.max_grad_norm=1000", "schedule.name=constant")
@@ -70,6 +72,30 @@ def test_matrices_stay_in_bf16_once_gathered_and_the_steps_are_the_same(
     for name in ("train/loss", "train/grad_norm"):
         found, wanted = ([line[name] for line in run if name in line] for run in (rounded, widened))
         assert found == pytest.approx(wanted, rel=1e-5)
+
+
+class WatchesRouter(Callback):
+    """Logs the share of a gathered router's weights that bf16 can't represent."""
+
+    def before_step(self, run: Run) -> None:
+        self._hook = find_routers(run.model)[0].register_forward_pre_hook(self._measure)
+
+    def _measure(self, router: torch.nn.Module, _: object) -> None:
+        weight = next(router.parameters())
+        self._share = (weight != weight.bfloat16()).float().mean().item()
+
+    def after_step(self, run: Run, result: StepResult) -> None:
+        self._hook.remove()
+        run.log({"my/unrounded": self._share})
+
+
+def test_routers_are_gathered_without_rounding(pool: Ranks, tmp_path: Path) -> None:
+    """Without a threshold, DeepSpeed treats a tiny router like a real one."""
+    save_model_with_experts(tmp_path / "model")
+    settings = ["num_workers=2", "precision=bf16", "max_steps=2", f"training.callbacks=['{__name__}:WatchesRouter']"]
+    settings.append("deepspeed.config={zero_optimization: {stage: 3, param_persistence_threshold: 0}}")
+    lines = pool.run(2, train_rank, make_config(tmp_path / "model", tmp_path / "run", *settings), Rows())[0]
+    assert min(line["my/unrounded"] for line in lines if "my/unrounded" in line) > 0.9
 
 
 @pytest.mark.integration

@@ -52,7 +52,7 @@ def test_a_plan_has_the_estimate_that_a_run_acts_on(
 
 
 def test_an_elastic_run_fits_if_its_most_workers_do(make_plan: MakePlan) -> None:
-    sharded = ("training.strategy=fsdp", "training.micro_batch_tokens=200")
+    sharded = ("training.strategy=fsdp", "training.micro_batch_tokens=200", "training.gradient_checkpointing=true")
     peaks = [make_plan(*sharded, f"cluster.num_workers={count}").chosen.peak for count in (2, 8)]
     between = sum(peaks) / 2 / 2**30
     assert not make_plan(*sharded, "cluster.num_workers=2", memory_gib=between).fits

@@ -231,6 +231,7 @@ def test_a_trial_takes_the_fewest_gpus(describe: Describe, gib: float, num_worke
         [],
         ["gradient_checkpointing=false"],
         ["method=lisa"],
+        ["method=lisa", "strategy=deepspeed", "micro_batch_tokens=1024"],
         [FULL],
         [FULL, "strategy=fsdp"],
         [FULL, "strategy=deepspeed"],

@@ -74,4 +74,5 @@ def test_the_plan_follows_the_capped_limits_and_the_communication_type(tmp_path:
 
     default = plan("{zero_optimization: {stage: 3}}")
     assert plan("{zero_optimization: {max_reuse_distance: 2e10, max_live_parameters: 2e10}}") == default
-    assert plan("{communication_data_type: fp32}") == default + 2 * 4096**2
+    wider = 2 * 4096**2 + 2 * BLOCK_BYTES  # the bucket, and the two gathered blocks
+    assert plan("{communication_data_type: fp32}") - default == pytest.approx(wider, rel=1e-4)
