@@ -103,15 +103,24 @@ takes two steps with a kill in between before it exports and chats.
 """
 GPU_ESTIMATE = """## On a GPU: an estimate
 
-**These numbers are estimates, not measurements.** Compared with a bf16 model with Liger, as in a tuned TRL run,
-a Llama 3 8B pass on an H100 should take about 0.85 times as long with LoRA, and 1.14 times as long for full fine-tuning
-with FSDP. Without sharding it's 1.4, because raylm keeps trained weights in fp32 and has to convert them. In bf16, most
-small updates would be rounded away. On an 80 GB card, that LoRA run needs no gradient checkpointing by default, which
-saves another quarter. [Details](#gpu_estimatepy)
+**These numbers are estimates, not measurements.** They compare Llama 3 8B on H100s with a bf16 model that uses Liger, as
+in a tuned TRL run. raylm's side has the strategy and gradient checkpointing that it chooses by default, and above 1 it's
+faster. [Details](#gpu_estimatepy)
 
-The times come from counting the FLOPs and bytes of the 32 decoder blocks for 2,048 tokens with gradient checkpointing,
-assuming 700 TFLOP/s and 2.8 TB/s for the H100, and 150 TFLOP/s and 0.9 TB/s for the RTX 4090. They leave out attention
-scores, the loss, the optimizer, kernel launches and communication.
+| raylm | compared with | estimated speed | when compiled, as long runs are |
+|---|---|---|---|
+| LoRA on one GPU | Liger with fused adapters like Unsloth's, not recomputing | 0.82 | 0.96 |
+| full fine-tuning on eight GPUs, with the default ZeRO-3 | Liger, recomputing | 1.10 | can't compile |
+| the same with `strategy=fsdp` | Liger, recomputing | 1.10 | 1.22 |
+
+The lead in full fine-tuning comes from storing activations. If Liger stores them too, 1.10 becomes 0.88 and 1.22
+becomes 0.98, and if both sides recompute, it's 0.88. An unsharded run that recomputes gets 0.71, because raylm keeps
+trained weights in fp32 and has to convert them. In bf16, most small updates would be rounded away.
+
+The times come from counting the FLOPs and bytes of the 32 decoder blocks for 2,048 tokens, assuming 700 TFLOP/s and
+2.8 TB/s for the H100, and 150 TFLOP/s and 0.9 TB/s for the RTX 4090. They leave out attention scores, the loss, the
+optimizer, kernel launches, and sharding's copies and communication. Compiled blocks are counted as one graph, from the
+kernels that Inductor schedules for a CPU.
 """
 DETAILS = """\
 ## All results
