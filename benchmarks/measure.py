@@ -103,9 +103,9 @@ takes two steps with a kill in between before it exports and chats.
 """
 GPU_ESTIMATE = """## On a GPU: an estimate
 
-**These numbers are estimates, not measurements.** They compare Llama 3 8B on H100s with a bf16 model that uses Liger, as
-in a tuned TRL run. raylm's side has the strategy and gradient checkpointing that it chooses by default, and above 1 it's
-faster. [Details](#gpu_estimatepy)
+**These numbers are estimates, not measurements.** They compare Llama 3 8B on H100s with a bf16 model that uses Liger,
+as in a tuned TRL run. raylm's side has the strategy and gradient checkpointing that it chooses by default. Above 1,
+raylm is faster. [Details](#gpu_estimatepy)
 
 | raylm | compared with | estimated speed | when compiled, as long runs are |
 |---|---|---|---|

@@ -19,19 +19,18 @@ from raylm.errors import ConfigError
 from raylm.models.attention.packed import MASKED
 from raylm.models.gradient_checkpointing import resolve_checkpointing
 from raylm.models.load import load_model_config, select_attention
-from raylm.models.structure import unwrap_model
 from raylm.objectives.load import choose_training_precision
 from raylm.objectives.roles import find_setting_obstacle
 from raylm.optim.checks import check_optimizer_use
 from raylm.trainer.job import Layout
-from raylm.trainer.micro_batches import estimate_packing, find_obstacle, make_packing_options
+from raylm.trainer.micro_batches import estimate_packing, make_packing_options
 from raylm.training.data.idle_workers import MAX_QUIET_IDLING
 from raylm.training.data.workload import Workload, choose_micro_batch_tokens
 from raylm.training.planning.engines import EngineMemory, estimate_engine_memory
 from raylm.training.planning.estimator import MemoryEstimator, load_estimator
 from raylm.training.planning.hardware import PROCESS_BYTES, Machines
 from raylm.training.planning.memory import Memory
-from raylm.training.planning.step_time import estimate_step_seconds
+from raylm.training.planning.step_time import estimate_computed_ratio, estimate_step_seconds
 from raylm.utils.dtypes import has_native_bf16
 
 MARGIN = 0.1
@@ -319,12 +318,13 @@ class _Search:
         """Returns layouts with the same workers, the fastest first. Ties keep their order."""
         configs = {layout: layout.apply(self._planned) for layout in layouts}
         by_size = {layout.micro_batch_tokens: config for layout, config in configs.items()}
-        ratios = {size: self._estimate_computed_ratio(config) for size, config in by_size.items()}
+        module = self._estimator.module
+        ratios = {size: estimate_computed_ratio(config, module, self._workload) for size, config in by_size.items()}
 
         def estimate_seconds(layout: Layout) -> float:
             return estimate_step_seconds(
                 configs[layout],
-                self._estimator.module,
+                module,
                 self._workload,
                 self._machines,
                 precision=self._estimator.precision,
@@ -332,16 +332,6 @@ class _Search:
             )
 
         return sorted(layouts, key=estimate_seconds)
-
-    def _estimate_computed_ratio(self, config: TrainConfig) -> float:
-        """Returns the share of the tokens that's computed. Smaller micro-batches repeat shared prefixes more often."""
-        workload = self._workload
-        if find_obstacle(config, unwrap_model(self._estimator.module.model)):
-            return 1.0
-        if config.objective.is_online:
-            return workload.estimate_rollout_sharing(config)
-        options = make_packing_options(config, self._model_config, shares_prefixes=True)
-        return estimate_packing(workload.table, workload.order, options).computed_ratio
 
     def _count_busy_workers(self, num_gpus: int) -> int:
         """Returns how many of a node's GPUs a step can keep busy."""

@@ -1,6 +1,6 @@
 """Estimates a step's time on a GPU, so that the planner can rank micro-batch sizes and gradient checkpointing modes.
 
-A micro-batch takes as long as the slowest of three things that overlap: the GPU's work, Python's kernel launches, and
+A micro-batch takes about as long as the slowest of three things that overlap: the GPU's work, Python's kernel launches, and
 communication. The speeds are assumed, because measuring a GPU would leave a CUDA context on it for the whole run. So
 the result is only good for comparisons, and `raylm plan` shows a range instead (duration.py).
 """
@@ -10,8 +10,9 @@ from dataclasses import dataclass
 
 from raylm.config.train import TrainConfig
 from raylm.models.nf4 import count_original_elements
-from raylm.models.structure import get_decoder_blocks
+from raylm.models.structure import get_decoder_blocks, unwrap_model
 from raylm.objectives.module import LossModule
+from raylm.trainer.micro_batches import estimate_packing, find_obstacle, make_packing_options
 from raylm.training.data.workload import Workload
 from raylm.training.planning.duration import count_extra_flops
 from raylm.training.planning.hardware import Machines
@@ -23,6 +24,9 @@ _BF16 = 2
 _MATMUL_SHARE = 0.65
 """The share of a block's time that its large matmuls take, as counted by benchmarks/gpu_estimate.py."""
 _FP32_SLOWDOWN = 10
+_EXPOSED_SHARE = 0.1
+"""The share of the two shorter parts that doesn't overlap. So less recomputation still wins when the network is assumed
+to be the limit, which it may not be."""
 _GRADIENT_BYTES = 24
 """Memory traffic per trained fp32 weight in a micro-batch: rounding it, widening its gradient, and accumulating."""
 _BLOCK_LAUNCH_S = 160 * 12e-6
@@ -59,7 +63,7 @@ def estimate_step_seconds(
 
     Args:
         config: The settings, with `auto` resolved.
-        computed_ratio: The fraction of tokens that remains after sharing prefixes.
+        computed_ratio: From `estimate_computed_ratio`, which is slow enough to be worth reusing.
     """
     assert machines.gpu
     speeds = _NVLINK_SPEEDS.get(machines.gpu.capability, _RTX_4090)
@@ -77,7 +81,18 @@ def estimate_step_seconds(
     launch_s = num_micro_batches * len(get_decoder_blocks(module.model)) * block_s
 
     transfer_s = num_micro_batches * count_transfer_bytes(config, module) / _find_link_speed(config, machines, speeds)
-    return max(gpu_s, launch_s, transfer_s)
+    *shorter, longest = sorted((gpu_s, launch_s, transfer_s))
+    return longest + _EXPOSED_SHARE * sum(shorter)
+
+
+def estimate_computed_ratio(config: TrainConfig, module: LossModule, workload: Workload) -> float:
+    """Returns the share of the tokens that's computed. Smaller micro-batches repeat shared prefixes more often."""
+    if find_obstacle(config, unwrap_model(module.model)):
+        return 1.0
+    if config.objective.is_online:
+        return workload.estimate_rollout_sharing(config)
+    options = make_packing_options(config, module.model.config, shares_prefixes=True)
+    return estimate_packing(workload.table, workload.order, options).computed_ratio
 
 
 def count_transfer_bytes(config: TrainConfig, module: LossModule) -> float:
