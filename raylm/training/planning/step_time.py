@@ -1,8 +1,8 @@
-"""Estimates a step's time on a GPU, so that the planner can rank micro-batch sizes and gradient checkpointing modes.
+"""Estimates a step's time on a GPU, by which the planner ranks micro-batch sizes and gradient checkpointing modes.
 
-A micro-batch takes about as long as the slowest of three things that overlap: the GPU's work, Python's kernel launches, and
-communication. The speeds are assumed, because measuring a GPU would leave a CUDA context on it for the whole run. So
-the result is only good for comparisons, and `raylm plan` shows a range instead (duration.py).
+A micro-batch takes about as long as the slowest of three things that overlap: the GPU's work, Python's kernel launches,
+and communication. The speeds are assumed, because measuring a GPU would leave a CUDA context on it for the whole run.
+So the result is rough, and `raylm plan` shows a range instead (duration.py).
 """
 
 import math
