@@ -193,11 +193,15 @@ class TrainingError(RaylmError):
     """Training can't continue, for example because the loss is NaN or infinite."""
 
 
-class DivergenceError(TrainingError):
+class StepError(TrainingError):
+    """The steps crash, hang or aren't finite, which a faulty kernel could explain."""
+
+
+class DivergenceError(StepError):
     """Training has made the loss, the gradients or a sweep's metric NaN or infinite."""
 
 
-class FirstStepError(TrainingError):
+class FirstStepError(StepError):
     """The workers crashed or hung before their first step. The driver adds plainer settings."""
 
 

@@ -132,7 +132,7 @@ class TrainConfig(BaseConfig):
             )
         if self.method.rotates_blocks and training.ema_decay:
             raise ValueError(f"training.ema_decay can't be combined with method={method}. Set ema_decay=null")
-        if self.method.quantized and training.compile:
+        if self.method.quantized and training.compile is True:
             raise ValueError(f"training.compile can't be combined with method={method}. Set compile=false")
         if self.method.quantized and self.rollout:
             raise ValueError(
@@ -169,7 +169,7 @@ class TrainConfig(BaseConfig):
             raise ValueError(f"method={self.training.method} can't be combined with strategy=deepspeed. {remedy}")
         if self.training.ema_decay:
             raise ValueError(f"training.ema_decay can't be combined with strategy=deepspeed. {remedy}")
-        if self.training.compile:
+        if self.training.compile is True:
             raise ValueError(f"training.compile can't be combined with strategy=deepspeed. {remedy}")
         if self.training.precision == "fp16":
             raise ValueError(
@@ -207,7 +207,7 @@ class TrainConfig(BaseConfig):
             raise ValueError(f"{setting} needs objective=sft. Set sequence_parallel_size=1")
         if self.model.attention != "segments":
             raise ValueError(f"{setting} needs attention=segments. Add that setting")
-        if self.training.compile:
+        if self.training.compile is True:
             raise ValueError(f"{setting} can't be combined with training.compile. Set compile=false")
         if self.loss.neftune_alpha:
             raise ValueError(f"{setting} can't be combined with loss.neftune_alpha. Set loss.neftune_alpha=0")

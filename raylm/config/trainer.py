@@ -115,9 +115,10 @@ class TrainerConfig(BaseConfig):
     fast_layers: bool = True
     """Use faster forms of LoRA layers and, in bf16 and fp16, of RMSNorm and rotary embeddings. They differ only in
     rounding. `false` runs the original code from Transformers and PEFT. You can change it when resuming."""
-    compile: bool = False
+    compile: bool | Literal["auto"] = "auto"
     """Compile each decoder block with torch.compile. The first step takes minutes, but later steps are faster. Needs a
-    C++ compiler on CPUs. Not available with `deepspeed` or `qlora`."""
+    C++ compiler on CPUs. Not available with `deepspeed` or `qlora`. `auto`: on for most GPU runs that are planned to
+    take over ten minutes, which restart with it off if it fails (docs/training.md#compilation)."""
     check_gradients: bool | Literal["auto"] = "auto"
     """Before the first step, check a short sequence's gradients against unfused attention and plain cross-entropy
     (docs/training.md). `auto`: only on GPUs. You can change it when resuming."""

@@ -65,7 +65,7 @@ def prepare_model(model: "PreTrainedModel", config: TrainConfig) -> "PreTrainedM
     if config.training.fast_layers:
         use_fast_layers(unwrap_model(model))
     enable_checkpointing(unwrap_model(model), config.training)
-    if config.training.compile:
+    if config.training.compile is True:
         compile_blocks(model)
     return model
 

@@ -154,6 +154,7 @@ class ModelProbe:
 
         Raises:
             ModelError: The implementation that the user chose doesn't work, or none does.
+            KernelError: It only works uncompiled.
             PackingError: None works on packed sequences.
         """
         unknown = [type(mixer).__name__ for mixer in self._mixers if not has_kept_sequences_apart(mixer)]
@@ -165,6 +166,9 @@ class ModelProbe:
         fault = self._find_fault(test)
         if not fault:
             return
+        with torch.compiler.set_stance("force_eager"):
+            if self._use.is_compiled and not self._find_fault(test):
+                raise KernelError(self._name, f"{fault} when it's compiled.")
         problem = f"{fault} with {attention.removeprefix('raylm_')} attention"
         fallback = self._find_fallback(test)
         remedy = "Use another model."

@@ -70,6 +70,8 @@ class ModelUse:
     """Whether shared prefixes are computed once, if the model supports it."""
     is_sharded: bool = False
     """Whether ranks gather each other's weights during a forward pass."""
+    is_compiled: bool = False
+    """Whether the decoder blocks run under torch.compile."""
     kept_rows: Callable[[torch.Size], slice] | None = None
     """For weights that are sharded, quantized or rounded by LISA after loading: see `rows` of `load_for_sharding`."""
     experts_folder: Path | None = None
@@ -91,6 +93,7 @@ def make_policy_use(config: TrainConfig) -> ModelUse:
         has_pairs=config.sequences_per_example > 1,
         shares_prefixes=not find_setting_obstacle(config),
         is_sharded=config.shards_weights,
+        is_compiled=config.training.compile is True,
         kept_rows=_make_row_selector(config) if is_placed_in_parts else None,
     )
 
@@ -120,7 +123,12 @@ def make_teacher_use(config: TrainConfig) -> ModelUse:
     is_sharded = config.strategy == "fsdp"
     kept_rows = _make_row_selector(config) if is_sharded else None
     return replace(
-        make_policy_use(config), role=TEACHER, config=model_config, is_sharded=is_sharded, kept_rows=kept_rows
+        make_policy_use(config),
+        role=TEACHER,
+        config=model_config,
+        is_sharded=is_sharded,
+        is_compiled=False,
+        kept_rows=kept_rows,
     )
 
 

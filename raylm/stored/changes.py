@@ -1,7 +1,7 @@
 """The table of changes to stored files, oldest first. Only ever append to it (docs/architecture.md#stored-formats)."""
 
 from raylm.stored import conversions
-from raylm.stored.edits import Added, Change, Converted, Removed
+from raylm.stored.edits import Added, Change, Converted, Removed, Widened
 
 FORMAT = 16
 """The format that this release writes. Raise it in a release whose files an earlier one would misread."""
@@ -44,5 +44,6 @@ CHANGES: list[Change] = [
     Added("trial", "reports.*.tie_break", was=0.0),
     Added("trial", "start_rate", was=None),
     Added("trial", "has_comparable_loss", was=False),
+    Widened("settings", "training.compile"),
 ]
 """An entry's `kind` is the name of a `Stored` type, or `settings` for training settings wherever they're stored."""

@@ -63,6 +63,7 @@ class Layout:
     Attributes:
         engine_gpu_share: See Resources.
         stores_activations: Whether the GPUs have so much room that `gradient_checkpointing=auto` means `false`.
+        compiles: What `compile=auto` means.
     """
 
     num_workers: NumWorkers
@@ -70,6 +71,7 @@ class Layout:
     micro_batch_tokens: int
     engine_gpu_share: float = 1.0
     stores_activations: bool = False
+    compiles: bool = False
 
     def apply(self, config: TrainConfig) -> TrainConfig:
         """Returns the configuration with this layout."""
@@ -80,6 +82,8 @@ class Layout:
         }
         if self.stores_activations:
             changes["training.gradient_checkpointing"] = False
+        if config.training.compile == "auto":
+            changes["training.compile"] = self.compiles
         return config.replace(changes)
 
 

@@ -14,7 +14,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from raylm.data.batching.batch import PackedBatch
-from raylm.errors import DivergenceError, TrainingError
+from raylm.errors import DivergenceError, StepError
 from raylm.objectives.base import compute_row_losses
 from raylm.optim.grad_scaler import LossScaler
 from raylm.trainer.strategies.base import Strategy
@@ -100,7 +100,7 @@ def train_step(
     if not (math.isfinite(loss) and math.isfinite(grad_norm)):
         if precision == "fp16":
             remedy = "The model overflows in fp16: continue with precision=fp32 resume=auto."
-        kind = DivergenceError if step > 1 else TrainingError  # the learning rate plays no part in the first step
+        kind = DivergenceError if step > 1 else StepError  # the learning rate plays no part in the first step
         raise kind(
             f"step {step}",
             f"the loss is {loss} and the gradient norm is {grad_norm}; the weights were not updated.",

@@ -205,7 +205,7 @@ def resolve_with_tokenizer(resolved: ResolvedRun) -> ResolvedRun:
     check_own_optimizer(config)
     model = config.model
     model_config = check_models(resolve_lengths(config))
-    if config.training.compile:
+    if config.training.compile is True:
         check_compiler()
     has_tools = False
     if config.rollout:

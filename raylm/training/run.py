@@ -2,7 +2,7 @@
 
 import logging
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
@@ -29,6 +29,7 @@ from raylm.training.data.datasets import PreparedData, prepare_data
 from raylm.training.data.feeder import feed_workers
 from raylm.training.data.steps import note_small_dataset
 from raylm.training.launch import ray_train
+from raylm.training.launch.compile_fallback import CompileFallback
 from raylm.training.launch.export_task import export_trained_model
 from raylm.training.launch.in_process import fits_in_process, train_in_process
 from raylm.training.launch.nodes import find_resources, make_worker_demand
@@ -127,7 +128,9 @@ def launch(
             feed_workers(job, data, channel.send) as worker_data,
             advise_before_first_step(run, job, data.workload, machines),
         ):
-            train = partial(start_workers, data=worker_data, channel=channel)
+            train: Callable[[WorkerJob], WorkerResult] = partial(start_workers, data=worker_data, channel=channel)
+            if config.training.compile == "auto" and job.config.training.compile:
+                train = CompileFallback(train, channel.send)
             return train_with_fallback(train, job, fallback, channel.send) if fallback else train(job)
 
     result = start(keep_precision(run.config, machines, job.start_from), job)

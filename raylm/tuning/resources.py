@@ -49,7 +49,7 @@ def trains_in_actor(config: TrainConfig) -> bool:
     """
     is_paged = get_optimizer_spec(config.optimizer.name).paged
     is_stored = get_scheme(config.run.storage_path or "")
-    return config.strategy == "single" and not (config.training.compile or is_paged or is_stored)
+    return config.strategy == "single" and not (config.training.compile is True or is_paged or is_stored)
 
 
 def find_driver_node() -> Node:

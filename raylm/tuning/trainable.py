@@ -177,8 +177,9 @@ class RunningTrial:
         with ExitStack() as stack:
             run = stack.enter_context(open_run(resolved, wait_s=_LOCK_TIMEOUT_S))
             self._data = data.load(trial.settings, resolved, run.dir.start, run.scratch)
-            # The sweep has already divided its GPUs.
-            layout = replace(plan_run(run, self._data, machines), engine_gpu_share=resources.engine_gpu_share)
+            layout = plan_run(run, self._data, machines)
+            # The sweep has already divided its GPUs, and given them to this actor if it expects no compiled graphs.
+            layout = replace(layout, engine_gpu_share=resources.engine_gpu_share, compiles=False)
             configs.dir.check_ownership()  # or the trial would take its run back from a newer driver
             self._job = replace(
                 begin_attempt(run, self._data, layout, resources), is_trial=True, start_time=time.time()

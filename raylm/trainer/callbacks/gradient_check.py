@@ -71,7 +71,7 @@ class GradientCheck(Callback):
 
     def start(self, run: Run) -> None:
         """Warns about a small difference. After a gross one, raises KernelError on all ranks, or turns prefix sharing
-        off if only that has it."""
+        off if only that has it, even uncompiled."""
         if run.is_over:
             return
         model = unwrap_model(run.model)
@@ -89,9 +89,12 @@ class GradientCheck(Callback):
         )
         doubts = [_judge(run, probe.compare(path))]
         if module.shares_prefixes:
+            tree_path = replace(path, shares_prefixes=True)
             try:
-                doubts.append(_judge(run, probe.compare(replace(path, shares_prefixes=True))))
+                doubts.append(_judge(run, probe.compare(tree_path)))
             except KernelError as error:
+                if run.config.training.compile is True and _passes_uncompiled(probe, tree_path):
+                    raise
                 module.shares_prefixes = False
                 doubts.insert(0, f"prefix sharing is off, because with it, {error.problem}")
         if not any(doubts):
@@ -164,6 +167,12 @@ class _GradientProbe:
                 forward_context = autocast(run.precision, strategy.device)
                 strategy.inspect_gradients(batch.to(strategy.device), forward_context, sketches.add)
         return strategy.sum_over_ranks(sketches.values).cpu()
+
+
+def _passes_uncompiled(probe: _GradientProbe, path: ComputePath) -> bool:
+    with torch.compiler.set_stance("force_eager"):
+        difference = probe.compare(path)
+    return difference is not None and difference.size <= GROSS_DIFFERENCE
 
 
 def _judge(run: Run, difference: GradientDifference | None) -> str:

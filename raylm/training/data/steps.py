@@ -148,6 +148,8 @@ def describe_choice(requested: TrainConfig, chosen: TrainConfig) -> str:
         overrides.append(f"strategy={chosen.strategy}")
     if requested.training.gradient_checkpointing == "auto" and chosen.training.gradient_checkpointing is False:
         overrides.append("gradient_checkpointing=false")
+    if requested.training.compile == "auto" and chosen.training.compile is True:
+        overrides.append("compile=true")
     if chosen.rollout and requested.rollout and requested.rollout.max_tokens == "auto":
         overrides.append(f"max_tokens={chosen.rollout.max_tokens}")
     if chosen.optimizer.learning_rate != requested.optimizer.learning_rate:

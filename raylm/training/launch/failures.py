@@ -70,7 +70,7 @@ def explain_error(error: Exception, job: WorkerJob, *, where: str) -> Exception:
 
 def explain_in_phase(error: Exception, *, phase: Phase, where: str) -> Exception:
     """Like `explain_error`, for a known phase."""
-    if isinstance(error, RaylmError):
+    if isinstance(error, RaylmError) or is_from_compiler(error):
         return error
     memory_error = explain_memory(error, phase=phase, where=where)
     if memory_error is not None:
@@ -96,6 +96,11 @@ def is_crash(error: Exception) -> bool:
     is_from_user = any(note.startswith(USER_CODE_NOTE) for note in getattr(error, "__notes__", ()))
     is_evicted = "low on memory" in str(error)  # by Ray, perhaps only because other trials were loading too
     return not (is_from_user or is_evicted or isinstance(error, OSError) or _is_node_lost(error))
+
+
+def is_from_compiler(error: Exception) -> bool:
+    """Returns whether torch.compile failed to compile. What it lacked, such as memory, the run may not need."""
+    return any(kind.__name__ == "TorchDynamoException" for kind in type(error).__mro__)  # without importing PyTorch
 
 
 def find_first_step_crash(errors: Mapping[int, Exception], run: RunDir) -> Exception | None:

@@ -24,7 +24,7 @@ from raylm.cluster.ray_internals import (
 from raylm.cluster.waiting import ResourceWait, describe_wait, has_room
 from raylm.config.train import TrainConfig
 from raylm.console.worker_log import log_to_events
-from raylm.errors import ClusterError, RunDirError, TrainingError
+from raylm.errors import ClusterError, RunDirError, StepError, TrainingError
 from raylm.runs.checkpoints.layout import find_newest_checkpoint, find_newest_step
 from raylm.runs.events import Message, Phase, PhaseStart
 from raylm.runs.run_dir import RunDir
@@ -38,6 +38,7 @@ from raylm.training.launch.failures import (
     explain_worker_errors,
     find_first_step_crash,
     find_non_retryable_error,
+    is_crash,
     is_worker_lost,
     is_worker_preempted,
     record_failure,
@@ -229,7 +230,8 @@ class _Restarts:
             if not any(map(is_worker_lost, errors)):
                 raise errors[0]
             problem = f"workers were lost more often than cluster.max_failures allows between checkpoints: {cause}."
-            raise TrainingError("training", problem, "Fix the cause, then continue with resume=auto.")
+            kind = StepError if all(map(is_crash, errors)) else TrainingError
+            raise kind("training", problem, "Fix the cause, then continue with resume=auto.")
         if self._channel.silent_s > cluster.stuck_timeout_s / 2:
             cause = f"the driver's node didn't answer them for {self._channel.silent_s:.0f} s. It may be overloaded"
         self._channel.send(PhaseStart(Phase.RESTARTING_WORKERS))

@@ -16,6 +16,9 @@ from raylm.models.flops import list_matrices
 from raylm.models.sizes import list_layer_configs
 from raylm.models.structure import unwrap_model
 from raylm.objectives.module import LossModule
+from raylm.trainer.micro_batches import estimate_packing, find_obstacle, make_packing_options
+from raylm.training.data.workload import Workload
+from raylm.training.planning.estimator import MemoryEstimator
 from raylm.training.planning.hardware import Machines
 from raylm.utils.device import measure_peak_flops
 from raylm.utils.dtypes import has_native_bf16
@@ -77,6 +80,19 @@ def estimate_min_seconds(flops: float, machines: Machines, *, precision: str, wo
         return flops / (max(_GPU_UTILIZATION) * workers * _A100_FLOPS[precision])
     duration = estimate_duration(flops, torch.device("cpu"), precision=precision, workers=workers)
     return duration.min_s / min(workers, machines.num_nodes)
+
+
+def estimate_min_step_s(
+    config: TrainConfig, estimator: MemoryEstimator, workload: Workload, machines: Machines
+) -> float:
+    """Returns the least time that a step is expected to take. It leaves out attention, the loss and recomputation."""
+    module = estimator.module
+    tokens = workload.count_step_tokens(config)
+    if not (config.objective.is_online or find_obstacle(config, unwrap_model(module.model))):
+        options = make_packing_options(config, module.model.config, shares_prefixes=True)
+        tokens *= estimate_packing(workload.table, workload.order, options).computed_ratio
+    flops = module.count_flops(tokens=tokens, loss_tokens=0)
+    return estimate_min_seconds(flops, machines, precision=estimator.precision, workers=config.cluster.max_workers)
 
 
 def count_extra_flops(module: LossModule, config: TrainConfig, lengths: np.ndarray, *, computed_ratio: float) -> float:

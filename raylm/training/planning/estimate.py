@@ -29,6 +29,7 @@ from raylm.training.data.overlap import select_validation_rows
 from raylm.training.data.steps import choose_steps, describe_choice, plan_order, warn_about_run_length
 from raylm.training.data.workload import MicroBatchShape, Workload, choose_micro_batch_tokens
 from raylm.training.planning.advice import advise_settings, list_overrides
+from raylm.training.planning.compilation import should_compile
 from raylm.training.planning.duration import Duration, count_extra_flops, estimate_duration
 from raylm.training.planning.estimator import load_estimator
 from raylm.training.planning.hardware import PROCESS_BYTES, Machines, find_planned_machines
@@ -78,6 +79,8 @@ def plan_training(
     best = search_layouts(requested, workload, machines)
     chosen_config = resolved.fit_rate_to_batch(chosen_steps.apply(best.config))
     config = resolve_checkpointing(chosen_config, device)
+    if should_compile(requested, best, workload):  # not in `config`, which is also tried with other strategies
+        chosen_config = chosen_config.replace({"training.compile": True})
     workers = config.cluster.max_workers
     precision = best.estimator.precision
     module = best.estimator.module

@@ -13,20 +13,19 @@ from functools import partial
 
 from raylm.config.train import TrainConfig
 from raylm.errors import DoesNotFitError, HostMemoryError, OutOfMemoryError, RaylmError, first_line
-from raylm.models.structure import unwrap_model
 from raylm.runs.changes import MAY_CHANGE, matches
 from raylm.runs.checkpoints.layout import read_meta
 from raylm.runs.run_dir import RunDir
 from raylm.storage.remote_path import AnyPath
 from raylm.trainer.job import Layout, WorkerJob
-from raylm.trainer.micro_batches import estimate_packing, find_obstacle, make_packing_options
 from raylm.training.checks.disk import find_disk_shortage
 from raylm.training.checks.optimizer import check_own_optimizer
 from raylm.training.data.datasets import PreparedData
 from raylm.training.data.workload import Workload, choose_micro_batch_tokens
 from raylm.training.launch.failures import record_failure
 from raylm.training.planning.advice import Settings, advise_after_failure, advise_settings, list_overrides
-from raylm.training.planning.duration import estimate_min_seconds
+from raylm.training.planning.compilation import should_compile
+from raylm.training.planning.duration import estimate_min_step_s
 from raylm.training.planning.hardware import Machines
 from raylm.training.planning.memory import FP32, estimate_file_bytes
 from raylm.training.planning.network import warn_about_network
@@ -53,7 +52,7 @@ def plan_layout(
         num_tokens = choose_micro_batch_tokens(config, data.table)
         return Layout(config.cluster.num_workers, config.training.strategy, num_tokens, machines.engine_gpu_share)
     _check_disks(estimate, data, run)
-    return estimate.layout
+    return replace(estimate.layout, compiles=should_compile(config, estimate, data.workload))
 
 
 def keep_precision(config: TrainConfig, machines: Machines, checkpoint: AnyPath | None) -> TrainConfig:
@@ -87,8 +86,11 @@ def plan_wider_precision(
         refusal.overrides = error.overrides
         with record_failure(job.run_dir):
             raise refusal from None
-    checkpointing = {"training.gradient_checkpointing": config.training.gradient_checkpointing}
-    planned = layout.apply(job.config.replace(checkpointing))
+    requested = {
+        "training.gradient_checkpointing": config.training.gradient_checkpointing,
+        "training.compile": config.training.compile,
+    }
+    planned = layout.apply(job.config.replace(requested))
     resources = job.resources
     if not planned.cluster.is_elastic:
         resources = replace(resources, num_workers=planned.cluster.max_workers)
@@ -208,20 +210,9 @@ def _check_disks(estimate: LayoutEstimate, data: PreparedData, run: RunDir) -> N
     )
     if not find_shortage(min_step_s=math.inf):  # there's room at any speed, so it needn't be estimated
         return
-    if shortage := find_shortage(min_step_s=_estimate_min_step_s(config, estimate, data.workload)):
+    min_step_s = estimate_min_step_s(config, estimate.estimator, data.workload, estimate.machines)
+    if shortage := find_shortage(min_step_s=min_step_s):
         refuse_or_warn(shortage.error, config, is_certain=shortage.is_certain)
-
-
-def _estimate_min_step_s(config: TrainConfig, estimate: LayoutEstimate, workload: Workload) -> float:
-    """Returns the least time that a step is expected to take. It leaves out attention, the loss and recomputation."""
-    module = estimate.estimator.module
-    tokens = workload.count_step_tokens(config)
-    if not (config.objective.is_online or find_obstacle(config, unwrap_model(module.model))):
-        options = make_packing_options(config, module.model.config, shares_prefixes=True)
-        tokens *= estimate_packing(workload.table, workload.order, options).computed_ratio
-    flops = module.count_flops(tokens=tokens, loss_tokens=0)
-    precision = estimate.estimator.precision
-    return estimate_min_seconds(flops, estimate.machines, precision=precision, workers=config.cluster.max_workers)
 
 
 def _make_refusal(

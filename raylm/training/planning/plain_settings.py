@@ -88,7 +88,7 @@ def _list_usual_changes(config: TrainConfig, tried: TrainConfig) -> Iterator[Set
     training = config.training
     if training.micro_batch_tokens != 1:  # no packing and no prefix trees
         yield {"training.micro_batch_tokens": "1"}
-    if training.compile:
+    if tried.training.compile is True:
         yield {"training.compile": "false"}
     attention = _find_plain_attention(config)
     if training.sequence_parallel_size > 1:

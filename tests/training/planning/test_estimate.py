@@ -59,6 +59,12 @@ def test_an_elastic_run_fits_if_its_most_workers_do(make_plan: MakePlan) -> None
     assert make_plan(*sharded, "cluster.num_workers=[2, 8]", memory_gib=between).fits
 
 
+def test_a_long_plan_says_that_it_compiles(make_plan: MakePlan, monkeypatch: pytest.MonkeyPatch) -> None:
+    assert "compile" not in make_plan("training.precision=bf16").auto_settings
+    monkeypatch.setattr("raylm.training.planning.compilation.MIN_DURATION_S", 0)
+    assert "compile=true" in str(make_plan("training.precision=bf16"))
+
+
 def test_a_generous_length_limit_costs_short_data_no_memory(make_plan: MakePlan) -> None:
     plan = make_plan()
     assert plan.micro_batch_tokens == 16 * 200

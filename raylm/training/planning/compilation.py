@@ -1,0 +1,71 @@
+"""Decides whether `training.compile=auto` compiles a run.
+
+Compiling takes a minute or two, and then speeds up a dense model's steps by 11% to 18%. That's counted from the memory
+traffic of Inductor's fused kernels, not measured on a GPU, so a run that fails restarts uncompiled
+(training/launch/compile_fallback.py). Like the layout, the choice changes results only by rounding.
+"""
+
+import math
+
+import torch
+
+from raylm.config.load import load_config
+from raylm.config.train import TrainConfig
+from raylm.errors import ConfigError
+from raylm.models.attention.packed import MASKED
+from raylm.models.experts.routers import find_routers
+from raylm.models.load import load_model_config, select_attention
+from raylm.models.prepare import find_dropout_rates
+from raylm.models.structure import get_decoder_blocks
+from raylm.objectives.module import LossModule
+from raylm.training.data.workload import Workload
+from raylm.training.planning.duration import estimate_min_step_s
+from raylm.training.planning.search import LayoutEstimate
+
+MIN_DURATION_S = 600
+"""The least training time in which the faster steps make up for compiling."""
+
+
+def should_compile(requested: TrainConfig, estimate: LayoutEstimate, workload: Workload) -> bool:
+    """Returns whether `requested` leaves `compile` to raylm, and compiling is expected to shorten the planned run."""
+    if requested.training.compile != "auto" or not estimate.machines.use_gpu:
+        return False
+    config = estimate.config
+    estimator = estimate.estimator
+    if (
+        estimator.precision != "bf16"
+    ):  # fp32 spends its time in matmuls, and fp16 usually means a GPU too old for Triton
+        return False
+    if not (_suits_settings(config) and _suits_model(estimator.module) and _suits_attention(config)):
+        return False
+    duration_s = workload.order.num_steps * estimate_min_step_s(config, estimator, workload, estimate.machines)
+    return min(duration_s, config.training.max_time_s or math.inf) > MIN_DURATION_S
+
+
+def _suits_settings(config: TrainConfig) -> bool:
+    if config.objective.is_online:  # generation takes most of the time
+        return False
+    if config.training.check_gradients is False:  # nothing would notice a wrong kernel
+        return False
+    try:
+        load_config(TrainConfig, config, {"training.compile": True})
+    except ConfigError:
+        return False
+    return True
+
+
+def _suits_model(module: LossModule) -> bool:
+    """Routers and state-space layers run outside the compiled graphs, which leaves little to fuse. Compiled dropout
+    draws other masks, so it would change the results."""
+    blocks = get_decoder_blocks(module.model)
+    has_dropout = any(getattr(layer, name) for layer, name in find_dropout_rates(blocks))
+    return not (find_routers(blocks) or module.has_mixers or has_dropout)
+
+
+def _suits_attention(config: TrainConfig) -> bool:
+    """The count assumes attention without a mask. FlashAttention 4 is a beta version with a compiler of its own."""
+    attention: str = config.model.attention
+    if attention == "auto":  # a model that needs a mask needs it on every device
+        model_config = load_model_config(config.model)
+        attention = select_attention(config.model, model_config, torch.device("cpu"), precision="fp32")
+    return attention not in (*MASKED, "flash_attention_4")
