@@ -3,6 +3,7 @@
 The planner only compiles on GPUs, so these tests add the choice to a CPU's layout, and plant faults in the backend.
 """
 
+import inspect
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
@@ -46,15 +47,22 @@ def fail(graph: torch.fx.GraphModule, inputs: list[torch.Tensor]) -> Callable[..
     raise ModuleNotFoundError("No module named 'triton'")
 
 
-class FailsToRecompile(Callback):
-    """In step 4's backward pass, the last rank has to compile the blocks again to recompute them, and can't."""
+def raise_compiler_error() -> None:
+    raise BackendCompilerFailed(fail, ModuleNotFoundError("No module named 'triton'"), inspect.currentframe())
+
+
+class InBackward(Callback):
+    """Calls a function on the last rank of a compiled run, once step 4's backward pass has begun."""
+
+    def __init__(self, function: Callable[[], object]) -> None:
+        self._function = function
 
     def before_step(self, run: Run) -> None:
         if run.config.training.compile and run.step == 3 and run.strategy.rank == run.strategy.world_size - 1:
-            run.strategy.module.model.model.norm.weight.register_hook(self._break_compiler)
+            run.strategy.module.model.model.norm.weight.register_hook(self._call)
 
-    def _break_compiler(self, gradient: torch.Tensor) -> None:
-        torch.compiler.set_stance(force_backend=fail)
+    def _call(self, gradient: torch.Tensor) -> None:
+        self._function()
 
 
 class Raises(Callback):
@@ -143,17 +151,24 @@ def test_wrong_compiled_gradients(
 
 
 @pytest.mark.slow
+def test_a_recompilation_fails_while_recomputing(config: TrainConfig, plant: Plant, tmp_path: Path) -> None:
+    plant(run_graph)
+    switch_backend = InBackward(lambda: torch.compiler.set_stance(force_backend=fail))
+    train(config, [f"output={tmp_path}", "gradient_checkpointing=true"], callbacks=[switch_backend])
+    assert_restarted(tmp_path, config, step=2, reason="triton")
+
+
+@pytest.mark.slow
 @pytest.mark.usefixtures("ray_cluster", "plant")
-def test_one_rank_fails_to_recompile_while_recomputing(
+def test_one_rank_fails_while_the_other_waits_for_its_gradients(
     config: TrainConfig, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def train_without_inductor(train_loop_config: dict[str, Any]) -> Any:
-        torch.compile = partial(torch.compile, backend="eager")  # in a worker
+        torch.compile = lambda function, **_: function  # in a worker
         return ray_train.train_func(train_loop_config)
 
     monkeypatch.setattr(ray_train, "train_func", train_without_inductor)
-    settings = [f"output={tmp_path}", "num_workers=2", "strategy=fsdp", "gradient_checkpointing=true"]
-    raylm.train(config, settings, callbacks=[FailsToRecompile()])
+    raylm.train(config, [f"output={tmp_path}", "num_workers=2"], callbacks=[InBackward(raise_compiler_error)])
     assert_restarted(tmp_path, config, step=2, reason="triton", atol=1e-4)
 
 

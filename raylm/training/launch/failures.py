@@ -100,7 +100,10 @@ def is_crash(error: Exception) -> bool:
 
 def is_from_compiler(error: Exception) -> bool:
     """Returns whether torch.compile failed to compile. What it lacked, such as memory, the run may not need."""
-    return any(kind.__name__ == "TorchDynamoException" for kind in type(error).__mro__)  # without importing PyTorch
+    if any(kind.__name__ == "TorchDynamoException" for kind in type(error).__mro__):  # without importing PyTorch
+        return True
+    # PyTorch 2.13 doesn't wrap the errors from compiling a backward pass. A worker's traceback is in the error's notes.
+    return "in _wrapped_bw_compiler" in "".join(traceback.format_exception(error))
 
 
 def find_first_step_crash(errors: Mapping[int, Exception], run: RunDir) -> Exception | None:
