@@ -3,7 +3,6 @@
 import gzip
 import io
 import json
-import os
 import tempfile
 from collections.abc import Iterable, Iterator
 from pathlib import Path
@@ -11,7 +10,8 @@ from typing import TYPE_CHECKING, Any
 
 from raylm.errors import DataError
 from raylm.storage.filesystem import BUFFER_BYTES, format_path, get_scheme
-from raylm.storage.remote_path import AnyPath, RemotePath, parse_path, to_location
+from raylm.storage.paths import AnyPath, move_file, parse_path, to_location
+from raylm.storage.remote_path import RemotePath
 from raylm.storage.streams import open_object
 from raylm.storage.urls import hide_secrets, to_local_path
 
@@ -54,9 +54,7 @@ def write_output(path: Path, rows: Iterable[dict[str, Any]]) -> None:
                 # JSON can contain half of a surrogate pair, UTF-8 cannot.
                 file.write(f"{json.dumps(row, ensure_ascii=False)}\n".encode(errors="replace"))
             file.close()
-        with partial.open("rb") as written:
-            os.fsync(written.fileno())
-        partial.replace(path)
+        move_file(partial, path)
     except OSError as error:
         raise DataError(str(path), f"cannot be written: {error.strerror or error}.", "Free up disk space.") from None
     finally:
@@ -77,11 +75,12 @@ def read_output_dataset(output: str) -> "ray.data.Dataset":
 
 
 def _read_output(file: dict[str, str]) -> Iterator[dict[str, Any]]:
-    empty_row = dict.fromkeys(key for row in read_output_rows(file["path"]) for key in row)
-    return (empty_row | row for row in read_output_rows(file["path"]))
+    path = locate_output(file["path"])
+    empty_row = dict.fromkeys(key for row in read_output_rows(path) for key in row)
+    return (empty_row | row for row in read_output_rows(path))
 
 
-def read_output_rows(path: str) -> Iterator[dict[str, Any]]:
+def read_output_rows(path: AnyPath) -> Iterator[dict[str, Any]]:
     """Yields the rows of an output."""
-    with io.BufferedReader(open_object(path), BUFFER_BYTES) as file:
-        yield from map(json.loads, gzip.GzipFile(fileobj=file) if format_path(path).endswith(".gz") else file)
+    with io.BufferedReader(open_object(to_location(path)), BUFFER_BYTES) as file:
+        yield from map(json.loads, gzip.GzipFile(fileobj=file) if path.name.endswith(".gz") else file)

@@ -21,7 +21,8 @@ from raylm.runs.events import EVENTS_FILE, read_events, read_start_time
 from raylm.runs.metrics import METRICS_FILE
 from raylm.runs.run_dir import ALIVE_FILE, CONFIG_FILE, FAILURE_FILE
 from raylm.runs.storage import open_existing_run
-from raylm.storage.remote_path import AnyPath, to_location
+from raylm.storage.filesystem import get_scheme
+from raylm.storage.paths import AnyPath, to_location
 from raylm.storage.urls import hide_secrets
 from raylm.stored.edits import find_key
 from raylm.utils.formatting import align_columns, format_value
@@ -223,7 +224,7 @@ def summarize_run(run: AnyPath, folder: AnyPath) -> RunSummary:
     Raises:
         RunDirError: The run's settings can't be read.
     """
-    with open_existing_run(to_location(run), [METRICS_FILE, EVENTS_FILE, FAILURE_FILE, ALIVE_FILE]) as local:
+    with open_existing_run(run, [METRICS_FILE, EVENTS_FILE, FAILURE_FILE, ALIVE_FILE]) as local:
         series = read_series(local.path)
         events = read_events(local.path)
         state = find_state(local.path, events)
@@ -269,7 +270,7 @@ def _find_export(run: AnyPath, final_model: str) -> str | None:
     for folder, file in ((run / "export", "config.json"), (run / "adapter", "adapter_config.json")):
         if (folder / file).is_file():
             return str(hide_secrets(to_location(folder)))
-    return final_model if "://" in final_model else None
+    return final_model if get_scheme(final_model) else None
 
 
 def _describe_state(state: RunState) -> str:
@@ -278,7 +279,7 @@ def _describe_state(state: RunState) -> str:
 
 def _read_settings(run: AnyPath) -> TrainConfig:
     """Returns a run's settings. If this release can't read them all, it's listed with the few that any format has."""
-    with open_existing_run(to_location(run), [CONFIG_FILE]) as local:
+    with open_existing_run(run, [CONFIG_FILE]) as local:
         with suppress(ConfigError, FormatError):
             return local.read_settings()
         try:

@@ -21,7 +21,7 @@ from raylm.runs.events import AttemptEnd, Phase, append_event, parse_event, read
 from raylm.runs.metrics import read_latest_metrics, read_metrics, read_metrics_dataframe
 from raylm.runs.run_dir import CONFIG_FILE, SUMMARY_FILE, RunDir
 from raylm.storage.filesystem import format_path, get_scheme
-from raylm.storage.remote_path import AnyPath, delete_path, parse_path, to_location
+from raylm.storage.paths import AnyPath, delete_path, parse_path, to_location
 from raylm.storage.urls import hide_secrets
 from raylm.trainer.job import WorkerResult
 from raylm.training.resume.point import format_output
@@ -150,7 +150,7 @@ def report_run(run: RunDir, result: WorkerResult, exported: "ExportResult | None
     """Writes the last event and report.html, and returns the run's result."""
     write_end_event(run, result, model=format_path(exported.export_dir) if exported else None)
     try:
-        write_run_report(run.path, uri=run.uri)
+        write_run_report(run)
     except Exception as error:  # the report is optional, so not even a bug in it may fail a finished run
         logger.warning("The run's report couldn't be written: %s", first_line(error))
     return _read_result(run)

@@ -23,7 +23,8 @@ from raylm.runs.run_dir import CONFIG_FILE, RunDir, locate_working_copies
 from raylm.runs.storage import restore_history
 from raylm.storage.filesystem import format_path, get_object_key, get_scheme, join_url
 from raylm.storage.locks import lock_file
-from raylm.storage.remote_path import AnyPath, RemotePath, copy_file, delete_path, list_names, to_location
+from raylm.storage.paths import AnyPath, copy_file, delete_path, list_names, to_location
+from raylm.storage.remote_path import RemotePath
 from raylm.storage.retries import check_before_writes
 from raylm.storage.urls import to_local_path
 from raylm.tuning.trials import TRIAL_FILE, TRIALS_FOLDER, locate_trial

@@ -16,7 +16,7 @@ from raylm.errors import DoesNotFitError, HostMemoryError, OutOfMemoryError, Ray
 from raylm.runs.changes import MAY_CHANGE, matches
 from raylm.runs.checkpoints.layout import read_meta
 from raylm.runs.run_dir import RunDir
-from raylm.storage.remote_path import AnyPath
+from raylm.storage.paths import AnyPath
 from raylm.trainer.job import Layout, WorkerJob
 from raylm.training.checks.disk import find_disk_shortage
 from raylm.training.checks.optimizer import check_own_optimizer
