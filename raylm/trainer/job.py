@@ -63,7 +63,7 @@ class Layout:
     Attributes:
         engine_gpu_share: See Resources.
         stores_activations: Whether the GPUs have so much room that `gradient_checkpointing=auto` means `false`.
-        compiles: What `compile=auto` means.
+        compiles: Whether `compile=auto` means `true`. Otherwise, it stays `auto`, which workers don't compile.
     """
 
     num_workers: NumWorkers
@@ -82,8 +82,8 @@ class Layout:
         }
         if self.stores_activations:
             changes["training.gradient_checkpointing"] = False
-        if config.training.compile == "auto":
-            changes["training.compile"] = self.compiles
+        if self.compiles:
+            changes["training.compile"] = True
         return config.replace(changes)
 
 

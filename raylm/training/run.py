@@ -129,7 +129,7 @@ def launch(
             advise_before_first_step(run, job, data.workload, machines),
         ):
             train: Callable[[WorkerJob], WorkerResult] = partial(start_workers, data=worker_data, channel=channel)
-            if config.training.compile == "auto" and job.config.training.compile:
+            if config.training.compile == "auto" and job.config.training.compile is True:
                 train = CompileFallback(train, channel.send)
             return train_with_fallback(train, job, fallback, channel.send) if fallback else train(job)
 

@@ -4,7 +4,7 @@ The planner only compiles on GPUs, so these tests add the choice to a CPU's layo
 """
 
 import inspect
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -18,7 +18,7 @@ from torch._dynamo.exc import BackendCompilerFailed
 
 import raylm
 from raylm.config.train import TrainConfig
-from raylm.errors import KernelError, OutOfMemoryError
+from raylm.errors import DivergenceError, KernelError, OutOfMemoryError
 from raylm.runs.attempts import read_attempts
 from raylm.runs.events import read_events
 from raylm.runs.metrics import read_metrics
@@ -93,7 +93,7 @@ def config(tiny_model_dir: Path, tmp_path_factory: pytest.TempPathFactory) -> Tr
 
 
 @pytest.fixture
-def plant(config: TrainConfig, monkeypatch: pytest.MonkeyPatch) -> Any:
+def plant(config: TrainConfig, monkeypatch: pytest.MonkeyPatch) -> Iterator[Plant]:
     """Makes `auto` compile, and yields a function that sets the backend."""
     monkeypatch.setattr(layout, "should_compile", lambda *_: True)
     yield lambda backend: monkeypatch.setattr(torch, "compile", partial(COMPILE, backend=backend))
@@ -120,7 +120,7 @@ def test_a_broken_compiler_is_not_blamed_on_attention(config: TrainConfig, plant
     assert_restarted(tmp_path / "auto", config, step=0, reason="when it's compiled", atol=0)
     assert "compile: auto" in (tmp_path / "auto/config.yaml").read_text()
     recorded = [read_attempts(run)[-1].load_config() for run in (tmp_path / "auto", Path(config.run.output))]
-    assert [used.training.compile for used in recorded] == [True, False]
+    assert [used.training.compile for used in recorded] == [True, "auto"]
 
     with mock.patch("raylm.training.checks.method.check_compiler"), pytest.raises(KernelError, match="compile=false"):
         train(config, [f"output={tmp_path / 'true'}", "compile=true"])
@@ -172,17 +172,35 @@ def test_one_rank_fails_while_the_other_waits_for_its_gradients(
     assert_restarted(tmp_path, config, step=2, reason="triton", atol=1e-4)
 
 
+@pytest.mark.slow
+@pytest.mark.usefixtures("plant")
+def test_a_nan_loss_restarts_uncompiled_only_once(
+    config: TrainConfig, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(torch, "compile", lambda function, **_: function)
+    callback = Raises(*(DivergenceError("step 3", "the loss is nan.") for _ in range(2)))
+    with pytest.raises(DivergenceError):
+        train(config, [f"output={tmp_path}"], callbacks=[callback])
+    assert callback.starts == [(True, False), (False, False)]
+    assert "the loss is nan" in RunDir(tmp_path).failure.read_text()
+
+
+@pytest.mark.slow
 @pytest.mark.usefixtures("plant")
 def test_running_out_of_memory_keeps_its_own_restart(
     config: TrainConfig, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Running out of memory inside the compiler counts as a failure to compile."""
+    """Running out of memory on the host or inside the compiler counts as a failure to compile."""
     monkeypatch.setattr(torch, "compile", lambda function, **_: function)
     out_of_memory = torch.OutOfMemoryError("CUDA out of memory.")
     callback = Raises(out_of_memory)
     with pytest.raises(OutOfMemoryError):
         train(config, [f"output={tmp_path / 'full'}"], callbacks=[callback])
     assert callback.starts == [(True, False)]
+
+    callback = Raises(MemoryError("Cannot allocate memory"))
+    assert train(config, [f"output={tmp_path / 'host'}"], callbacks=[callback]).steps == NUM_STEPS
+    assert callback.starts == [(True, False), (False, False)]
 
     plan = layout.plan_layout
     monkeypatch.setattr(layout, "plan_layout", lambda *a, **k: replace(plan(*a, **k), stores_activations=True))

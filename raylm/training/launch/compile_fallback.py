@@ -11,7 +11,7 @@ restart before it occurs again.
 from collections.abc import Callable
 from dataclasses import replace
 
-from raylm.errors import RaylmError, StepError
+from raylm.errors import HostMemoryError, RaylmError, StepError
 from raylm.runs.checkpoints.layout import find_newest_checkpoint
 from raylm.runs.events import Message, Phase, PhaseStart, Send
 from raylm.storage.urls import redact_secrets
@@ -33,7 +33,7 @@ class CompileFallback:
             try:
                 return self._train(job)
             except Exception as error:
-                if not (isinstance(error, StepError) or is_from_compiler(error) or is_crash(error)):
+                if not _may_be_from_compiling(error):
                     raise
                 self._has_failed = True
                 job.run_dir.failure.unlink(missing_ok=True)
@@ -42,6 +42,11 @@ class CompileFallback:
         newest = find_newest_checkpoint(job.run_dir.checkpoints)
         config = job.config.replace({"training.compile": False})
         return self._train(replace(job, config=config, start_from=newest or job.start_from))
+
+
+def _may_be_from_compiling(error: Exception) -> bool:
+    """Host memory counts, since each rank starts its own pool of compiler processes."""
+    return isinstance(error, StepError | HostMemoryError) or is_from_compiler(error) or is_crash(error)
 
 
 def _summarize(error: Exception) -> str:

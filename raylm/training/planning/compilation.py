@@ -32,9 +32,8 @@ def should_compile(requested: TrainConfig, estimate: LayoutEstimate, workload: W
         return False
     config = estimate.config
     estimator = estimate.estimator
-    if (
-        estimator.precision != "bf16"
-    ):  # fp32 spends its time in matmuls, and fp16 usually means a GPU too old for Triton
+    # fp32 spends its time in matmuls, and fp16 usually means a GPU too old for Triton.
+    if estimator.precision != "bf16":
         return False
     if not (_suits_settings(config) and _suits_model(estimator.module) and _suits_attention(config)):
         return False
