@@ -64,6 +64,7 @@ class Layout:
         engine_gpu_share: See Resources.
         lighter_checkpointing: What `gradient_checkpointing=auto` means if the GPUs have room to store some blocks'
             activations, such as False or 2. None leaves the setting alone.
+        compiles: Whether `compile=auto` means `true`. Otherwise, it stays `auto`, which workers don't compile.
     """
 
     num_workers: NumWorkers
@@ -71,6 +72,7 @@ class Layout:
     micro_batch_tokens: int
     engine_gpu_share: float = 1.0
     lighter_checkpointing: bool | int | None = None
+    compiles: bool = False
 
     def apply(self, config: TrainConfig) -> TrainConfig:
         """Returns the configuration with this layout."""
@@ -81,6 +83,8 @@ class Layout:
         }
         if self.lighter_checkpointing is not None:
             changes["training.gradient_checkpointing"] = self.lighter_checkpointing
+        if self.compiles:
+            changes["training.compile"] = True
         return config.replace(changes)
 
 

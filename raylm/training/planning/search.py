@@ -30,7 +30,7 @@ from raylm.training.planning.engines import EngineMemory, estimate_engine_memory
 from raylm.training.planning.estimator import MemoryEstimator, load_estimator
 from raylm.training.planning.hardware import PROCESS_BYTES, Machines
 from raylm.training.planning.memory import Memory
-from raylm.training.planning.step_time import estimate_computed_ratio, estimate_step_seconds
+from raylm.training.planning.step_time import estimate_computed_ratio, estimate_step_time
 from raylm.utils.dtypes import has_native_bf16
 
 MARGIN = 0.1
@@ -194,6 +194,13 @@ def predict_precision(
     return choose_training_precision(config, on_gpu=machines.use_gpu, has_bf16=has_bf16, unfit=unfit, kept=kept)
 
 
+def predict_attention(config: TrainConfig) -> str:
+    """Returns `model.attention`, or else a CPU's choice. A model that needs a mask needs it on every device."""
+    if config.model.attention != "auto":
+        return config.model.attention
+    return select_attention(config.model, load_model_config(config.model), _CPU, precision="fp32")
+
+
 class _Search:
     """Lists a run's options, and estimates their memory and time."""
 
@@ -309,10 +316,7 @@ class _Search:
         has_images = not config.objective.is_online and self._workload.table.views.has_images.any()
         if not self._machines.use_gpu or has_images or self._estimator.trace_error:
             return False
-        attention: str = config.model.attention
-        if attention == "auto":  # a model that needs a mask needs it on every device
-            attention = select_attention(config.model, self._model_config, _CPU, precision="fp32")
-        return attention not in MASKED  # a mask grows with the square of the micro-batch size
+        return predict_attention(config) not in MASKED  # a mask grows with the square of the micro-batch size
 
     def _sort_by_time(self, layouts: Sequence[Layout]) -> list[Layout]:
         """Returns layouts with the same workers, the fastest first. Ties keep their order."""
@@ -322,14 +326,14 @@ class _Search:
         ratios = {size: estimate_computed_ratio(config, module, self._workload) for size, config in by_size.items()}
 
         def estimate_seconds(layout: Layout) -> float:
-            return estimate_step_seconds(
+            return estimate_step_time(
                 configs[layout],
                 module,
                 self._workload,
                 self._machines,
                 precision=self._estimator.precision,
                 computed_ratio=ratios[layout.micro_batch_tokens],
-            )
+            ).total_s
 
         return sorted(layouts, key=estimate_seconds)
 

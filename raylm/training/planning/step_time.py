@@ -1,4 +1,4 @@
-"""Estimates a step's time on a GPU, by which the planner ranks micro-batch sizes and gradient checkpointing modes.
+"""Estimates a GPU step's time, from which the planner chooses micro-batch sizes, checkpointing and compilation.
 
 A micro-batch takes about as long as the slowest of three things that overlap: the GPU's work, Python's kernel launches,
 and communication. The speeds are assumed, because measuring a GPU would leave a CUDA context on it for the whole run.
@@ -35,6 +35,21 @@ _RECOMPUTATION_LAUNCH_S = 64 * 12e-6
 
 
 @dataclass(frozen=True, slots=True)
+class StepTime:
+    """The overlapping parts of a step, in seconds."""
+
+    gpu_s: float
+    launch_s: float
+    transfer_s: float
+
+    @property
+    def total_s(self) -> float:
+        """The time of the whole step."""
+        *shorter, longest = sorted((self.gpu_s, self.launch_s, self.transfer_s))
+        return longest + _EXPOSED_SHARE * sum(shorter)
+
+
+@dataclass(frozen=True, slots=True)
 class _Speeds:
     """What a GPU reaches in 16-bit matmuls, in its own memory, and with the other GPUs of its node."""
 
@@ -50,7 +65,7 @@ _NVLINK_SPEEDS = {(8, 0): _A100, (9, 0): _H100, (10, 0): _H100, (10, 3): _H100}
 """Data center GPUs by compute capability. Any other counts as an RTX 4090."""
 
 
-def estimate_step_seconds(
+def estimate_step_time(
     config: TrainConfig,
     module: LossModule,
     workload: Workload,
@@ -58,7 +73,7 @@ def estimate_step_seconds(
     *,
     precision: str,
     computed_ratio: float,
-) -> float:
+) -> StepTime:
     """Returns the time of an average step's micro-batches, without the loss.
 
     Args:
@@ -81,8 +96,7 @@ def estimate_step_seconds(
     launch_s = num_micro_batches * len(get_decoder_blocks(module.model)) * block_s
 
     transfer_s = num_micro_batches * count_transfer_bytes(config, module) / _find_link_speed(config, machines, speeds)
-    *shorter, longest = sorted((gpu_s, launch_s, transfer_s))
-    return longest + _EXPOSED_SHARE * sum(shorter)
+    return StepTime(gpu_s, launch_s, transfer_s)
 
 
 def estimate_computed_ratio(config: TrainConfig, module: LossModule, workload: Workload) -> float:
