@@ -88,7 +88,8 @@ class TrainerConfig(BaseConfig):
     """Maximum tokens in a micro-batch, which trades memory for speed without changing the results.
     Examples are packed up to this limit, and gradients accumulate over the micro-batches. A longer example gets one to
     itself, so 1 turns packing off. `auto`: the longest sequence or pair in the first window, and at least 1,024.
-    On GPUs, it grows up to 8,192 while the planned peak stays below 70% of the memory, or 90% in a sharded run."""
+    On GPUs, it grows up to 8,192 if that's estimated to be faster, and the planned peak stays below 70% of the memory,
+    or 90% in a sharded run."""
     sequence_parallel_size: int = Field(default=1, ge=1)
     """Split each micro-batch across this many ranks, for long contexts (docs/long-context.md). Must divide
     `cluster.num_workers`. Requires `model.attention=segments`."""
@@ -100,8 +101,8 @@ class TrainerConfig(BaseConfig):
     gradient_checkpointing: bool | Annotated[int, Field(ge=1)] | Literal["auto", "offload"] = "auto"
     """Save memory by recomputing activations in the backward pass, which takes 25% to 40% longer. A number n
     checkpoints every nth decoder block, starting with the first. `offload` also moves block inputs to host memory.
-    `auto`: off for CPUs, and for unsharded GPU runs with memory to spare, which restart with it on if they run out.
-    `raylm plan` shows the choice. Results are the same either way."""
+    `auto`: off for CPUs. On GPUs, the fastest of `false`, 2 and `true` that fits, with a restart as `true` if the run
+    is out of memory after all. `raylm plan` shows the choice. Results are the same either way."""
     freeze: tuple[str, ...] = ()
     """Parameters to freeze with `full` or `lisa`, as patterns for parts of their names, such as `embed_tokens` or
     `layers.0`. `*` is a wildcard: `norm` matches the final norm, and `*norm` matches every norm. A pattern that matches
@@ -115,9 +116,10 @@ class TrainerConfig(BaseConfig):
     fast_layers: bool = True
     """Use faster forms of LoRA layers and, in bf16 and fp16, of RMSNorm and rotary embeddings. They differ only in
     rounding. `false` runs the original code from Transformers and PEFT. You can change it when resuming."""
-    compile: bool = False
+    compile: bool | Literal["auto"] = "auto"
     """Compile each decoder block with torch.compile. The first step takes minutes, but later steps are faster. Needs a
-    C++ compiler on CPUs. Not available with `deepspeed` or `qlora`."""
+    C++ compiler on CPUs. Not available with `deepspeed` or `qlora`. `auto`: on for most GPU runs that are planned to
+    take over ten minutes, which restart with it off if it fails (docs/training.md#compilation)."""
     check_gradients: bool | Literal["auto"] = "auto"
     """Before the first step, check a short sequence's gradients against unfused attention and plain cross-entropy
     (docs/training.md). `auto`: only on GPUs. You can change it when resuming."""

@@ -1,11 +1,6 @@
-"""The workers, strategy and micro-batch size that `auto` chooses on described machines.
-
-Most tests use four blocks of Llama 8B, which are quick to trace: 0.9 billion parameters. That's 1.7 GiB for LoRA, and
-13.5 GiB for full fine-tuning.
-"""
+"""The workers, strategy and micro-batch size that `auto` chooses on described machines."""
 
 import runpy
-from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -16,7 +11,6 @@ from raylm.cluster.hardware import Gpu
 from raylm.config.load import load_config, replace_overrides
 from raylm.config.train import TrainConfig
 from raylm.errors import DoesNotFitError
-from raylm.training.data.steps import describe_choice
 from raylm.training.planning import estimator, network
 from raylm.training.planning.advice import advise_after_failure, list_overrides
 from raylm.training.planning.hardware import PROCESS_BYTES, Machines
@@ -31,34 +25,15 @@ from tests.support.machines import (
     T4,
     describe_machines,
     describe_online_machines,
-    describe_prefixed_workload,
     describe_run,
     describe_workload,
     plan_step_tokens,
     trace_exactly,
 )
 from tests.support.model_sizes import GIB
+from tests.training.planning.support import FULL, GRPO, Describe, cards, get_choice
 
 pytestmark = pytest.mark.integration
-
-FULL = "method=full"
-GRPO = ("objective=grpo", "rewards=r.py:f", "rollout.max_tokens=512", "max_seq_len=1024")
-Describe = Callable[..., TrainConfig]
-
-
-def cards(gib: float, *gpus_by_node: int, host_gib: float = 1024) -> Machines:
-    return describe_machines(Gpu("card", round(gib * GIB)), *gpus_by_node, host_gib=host_gib)
-
-
-def get_choice(estimate: LayoutEstimate) -> tuple[int, str, int]:
-    return estimate.config.cluster.max_workers, estimate.config.strategy, estimate.config.training.micro_batch_limit
-
-
-@pytest.fixture(scope="module")
-def describe(tmp_path_factory: pytest.TempPathFactory) -> Describe:
-    folder = tmp_path_factory.mktemp("model")
-    model = MODELS["Llama 8B"] | {"num_hidden_layers": 4, "vocab_size": 4096}
-    return lambda *settings: describe_run(model, folder, *settings)
 
 
 @pytest.mark.parametrize(
@@ -119,69 +94,6 @@ def test_a_sharded_run_spends_more_memory_on_micro_batches(describe: Describe, s
     assert search_layouts(config, workload, cards(gib - 0.01, 8)).config.training.micro_batch_limit < 8192
 
 
-@pytest.mark.parametrize(
-    ("settings", "expected"),
-    [
-        ([], True),
-        ([FULL], True),
-        (["method=lisa"], True),
-        (["micro_batch_tokens=2048"], True),
-        (["micro_batch_tokens=2047"], False),
-        (["gradient_checkpointing=true"], False),
-        (["strategy=fsdp"], False),
-        ([FULL, "strategy=deepspeed"], False),
-        (["attention=eager"], False),
-    ],
-    ids=str,
-)
-def test_an_unsharded_run_with_room_stores_its_activations(
-    describe: Describe, settings: list[str], expected: bool
-) -> None:
-    config = describe(*settings)
-    estimate = search_layouts(config, describe_workload(config), cards(79, 2))
-    chosen = estimate.layout.apply(config.replace_auto(global_batch_size=1, num_epochs=1))
-    assert (chosen.training.gradient_checkpointing is False) == expected
-    assert ("gradient_checkpointing=false" in describe_choice(config, chosen)) == expected
-
-
-def test_lisa_with_frozen_embeddings_plans_for_all_blocks_activations(describe: Describe) -> None:
-    """Any interval can draw the first block."""
-    configs = [describe("method=lisa", "num_active_layers=1", *more) for more in ([], ["freeze=[embed_tokens]"])]
-    trained, frozen = (search_layouts(config, describe_workload(config), cards(79, 1)) for config in configs)
-    assert frozen.stores_activations
-    assert frozen.memory.activations > 0.9 * trained.memory.activations
-
-
-def test_activations_are_stored_within_70_percent_of_the_memory(describe: Describe) -> None:
-    config = describe("micro_batch_tokens=2048")
-    workload = describe_workload(config)
-    gib = search_layouts(config, workload, cards(79, 1)).peak_bytes / GIB / 0.7
-    assert search_layouts(config, workload, cards(gib + 0.01, 1)).stores_activations
-    assert not search_layouts(config, workload, cards(gib - 0.01, 1)).stores_activations
-
-
-@pytest.mark.parametrize(("num_shared", "expected"), [(0, True), (1900, False)])
-def test_activations_are_recomputed_if_smaller_micro_batches_would_share_less(
-    tmp_path: Path, num_shared: int, expected: bool
-) -> None:
-    """A micro-batch of 2,048 tokens has one row, so it repeats the prefix that a larger one would compute once."""
-    model = MODELS["Llama 8B"] | {"num_hidden_layers": 12, "vocab_size": 4096}
-    config = describe_run(model, tmp_path, "global_batch_size=32", "num_epochs=1")
-    workload = describe_prefixed_workload(config, num_shared=num_shared, length=2000)
-    storing = config.replace({"training.gradient_checkpointing": False, "training.micro_batch_tokens": 2048})
-    gib = search_layouts(storing, workload, cards(79, 1)).peak_bytes / GIB / 0.7
-    estimate = search_layouts(config, workload, cards(1.05 * gib, 1))
-    assert (estimate.stores_activations, estimate.layout.micro_batch_tokens == 2048) == (expected, expected)
-
-
-@pytest.mark.parametrize(("settings", "expected"), [([], False), (["num_workers=1", "rollout.num_engines=1"], True)])
-def test_a_gpu_that_is_shared_with_vllm_recomputes(describe: Describe, settings: list[str], expected: bool) -> None:
-    config = describe(*GRPO, *settings)
-    machines = describe_online_machines(config, H100, 2 if settings else 1)
-    estimate = search_layouts(config, describe_workload(config), machines)
-    assert (estimate.engine.is_shared, estimate.stores_activations) == (not expected, expected)
-
-
 @pytest.mark.parametrize(("gib", "num_workers"), [(79, 1), (12, 2), (8, 3)])
 def test_a_trial_takes_the_fewest_gpus(describe: Describe, gib: float, num_workers: int) -> None:
     config = describe(FULL)
@@ -194,6 +106,7 @@ def test_a_trial_takes_the_fewest_gpus(describe: Describe, gib: float, num_worke
         [],
         ["gradient_checkpointing=false"],
         ["method=lisa"],
+        ["method=lisa", "strategy=deepspeed", "micro_batch_tokens=1024"],
         [FULL],
         [FULL, "strategy=fsdp"],
         [FULL, "strategy=deepspeed"],
@@ -210,14 +123,15 @@ def test_the_arithmetic_is_at_least_an_exact_trace(describe: Describe, settings:
 
 
 @pytest.mark.parametrize(
-    ("machines", "num_traces"), [(cards(12, 8), 1), (Machines(host_bytes=99 * GIB, use_gpu=False), 0)]
+    ("machines", "num_traces"), [(cards(14, 8), 2), (Machines(host_bytes=99 * GIB, use_gpu=False), 0)]
 )
-def test_a_choice_traces_once_on_gpus_and_never_on_cpus(
+def test_a_choice_traces_once_per_checkpointing_mode_on_gpus_and_never_on_cpus(
     describe: Describe, machines: Machines, num_traces: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     calls = []
     trace = estimator.trace_micro_batch
     monkeypatch.setattr(estimator, "trace_micro_batch", lambda *args, **sizes: calls.append(1) or trace(*args, **sizes))
+    estimator._load_cached.cache_clear()
     config = describe(FULL, "max_seq_len=777")
     estimate = check_memory(config, describe_workload(config), machines)
     assert (len(calls), estimate.memory.workers) == (num_traces, 8 if machines.use_gpu else 1)
