@@ -194,7 +194,14 @@ class LossModule(nn.Module):
         if self._mixers:  # without kernels in the plain implementations, which the checks compare with and fall back to
             allows_kernels = not self._is_reference and attention not in ("eager", SEGMENTS)
             paths = tree.paths if tree else None
-            set_boundaries(self._mixers, lengths, ids.device, paths=paths, allows_kernels=allows_kernels)
+            set_boundaries(
+                self._mixers,
+                lengths,
+                ids.device,
+                paths=paths,
+                allows_kernels=allows_kernels,
+                is_reference=self._is_reference,
+            )
         if self._expert_choices:
             self._expert_choices.set_tokens(ids, positions)
         arguments = build_image_arguments(model, ids, positions, lengths, batch.images)

@@ -7,6 +7,7 @@ initial state, so it rereads the whole path.
 
 As in prefixes.py, the copies of inputs and states are made for a few branches at a time, and made again in the backward
 pass. A tree then needs no more memory than packed sequences with as many tokens. The cost is a second forward scan.
+On CPUs, the gated delta rule avoids both the copies and the second scan (delta_rule.py).
 """
 
 import math
@@ -88,12 +89,12 @@ class Branches:
         self._contexts: dict[int, tuple[Tensor, Tensor]] = {}
         self._plans: dict[tuple[int, bool], tuple[list[_Group], Tensor]] = {}
 
-    def fill_gaps(self, spaced: Tensor, states: Tensor, gap: int) -> None:
+    def fill_gaps(self, spaced: Tensor, states: Tensor, gap: int, *, dim: int) -> None:
         """Copies the end of each branch's prefix into the gap before it, for a convolution to read.
 
         Args:
-            spaced: (1, channels, tokens + gap x branches): `states`, with `gap` zeros before each branch.
-            states: (1, channels, tokens).
+            spaced: `states`, with `gap` zeros before each branch.
+            states: Has a batch size of 1, and the tree's tokens in dimension `dim`.
         """
         if gap not in self._contexts:
             contexts = [prefix[max(0, len(prefix) - gap) :] for prefix in self._prefixes]
@@ -101,7 +102,7 @@ class Branches:
             slots = [np.arange(start - len(context), start) for start, context in zip(starts, contexts, strict=True)]
             self._contexts[gap] = (self._to_device(np.concatenate(slots)), self._to_device(np.concatenate(contexts)))
         targets, positions = self._contexts[gap]
-        spaced.index_copy_(2, targets, copy_tokens(states, positions, dim=2))
+        spaced.index_copy_(dim, targets, copy_tokens(states, positions, dim=dim))
 
     def scan(
         self, function: ScanFunction, inputs: Sequence[Tensor], *, dim: int, chunk_size: int, can_resume: bool

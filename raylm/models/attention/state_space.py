@@ -9,6 +9,9 @@ The convolution gets zeros between the sequences. On GPUs, the delta rules run i
 which take the boundaries. Any other recurrence costs one call per sequence and layer. In a prefix tree, both continue
 from each branch's prefix instead (branches.py).
 
+CPUs have faster code for the convolution and the gated delta rule (delta_rule.py). The startup checks compare it with
+Transformers' functions. Memory plans trace those functions too, which need more memory.
+
 Transformers would also call an installed package's GPU kernels with CPU and meta tensors. Those get its reference code.
 """
 
@@ -30,6 +33,7 @@ from torch import Tensor, nn
 
 from raylm.errors import first_line
 from raylm.models.attention.branches import Branches, ScanCall
+from raylm.models.attention.delta_rule import DeltaRule
 from raylm.models.versions import unwrap_kernel_layer
 from raylm.utils.device import copy_to_device
 
@@ -51,6 +55,7 @@ class _Recurrence:
         final_state: The keyword that asks for the final state.
         initial_state: The keyword that takes an initial state, if there is one.
         kernel: Name of the equivalent function in `fla.ops`, if there is one.
+        has_cpu_code: Whether DeltaRule is equivalent.
     """
 
     inputs: tuple[int | str, ...]
@@ -58,13 +63,14 @@ class _Recurrence:
     final_state: str
     initial_state: str = ""
     kernel: str = ""
+    has_cpu_code: bool = False
 
 
 _DELTA_RULE = _Recurrence(
     (0, 1, 2, "g", "beta"), dim=1, final_state="output_final_state", initial_state="initial_state"
 )
 RECURRENCES = {
-    "torch_chunk_gated_delta_rule": replace(_DELTA_RULE, kernel="chunk_gated_delta_rule"),
+    "torch_chunk_gated_delta_rule": replace(_DELTA_RULE, kernel="chunk_gated_delta_rule", has_cpu_code=True),
     "chunk_kimi_delta_attention": replace(_DELTA_RULE, kernel="chunk_kda"),
     "mamba2_chunk_scan": _Recurrence(
         (0, 1, 3, 4), dim=1, final_state="return_final_states", initial_state="initial_states"
@@ -84,19 +90,27 @@ REFERENCE_ONLY = (
 )
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class _Boundaries:
     """The sequences of a micro-batch, or the branches of its prefix tree.
 
     Attributes:
         seq_index: (tokens,) int64, the sequence of each token.
+        paths: Each sequence's token positions, including its prefix.
         allows_kernels: Whether flash-linear-attention may be used.
+        uses_cpu_code: Whether raylm's code for CPUs replaces Transformers' functions.
     """
 
     sequences: ScanCall
     seq_index: Tensor
+    paths: Sequence[np.ndarray]
     branches: Branches | None
     allows_kernels: bool
+    uses_cpu_code: bool
+
+    @functools.cached_property
+    def delta_rule(self) -> DeltaRule:
+        return DeltaRule(self.paths)
 
 
 _running: ContextVar["_PackedMixin | None"] = ContextVar("running_mixer", default=None)
@@ -165,6 +179,7 @@ def set_boundaries(
     *,
     paths: Sequence[np.ndarray] | None,
     allows_kernels: bool,
+    is_reference: bool,
 ) -> None:
     """Tells mixers which sequences are packed into the next micro-batch.
 
@@ -172,13 +187,16 @@ def set_boundaries(
         seq_lengths: (sequences,), on the CPU. For a PrefixTree, its `branch_lengths`.
         paths: A PrefixTree's `paths`, or None if the sequences are independent.
         allows_kernels: Whether flash-linear-attention may be used on a GPU.
+        is_reference: Whether to run Transformers' functions on a CPU too.
     """
     lengths = seq_lengths.tolist()
     boundaries = _Boundaries(
         sequences=ScanCall.build(lengths, device),
         seq_index=copy_to_device(torch.repeat_interleave(seq_lengths.long()), device),
+        paths=paths or np.split(np.arange(sum(lengths)), np.cumsum(lengths)[:-1]),
         branches=Branches(lengths, paths, device) if paths else None,
         allows_kernels=allows_kernels,
+        uses_cpu_code=device.type == "cpu" and not is_reference,
     )
     for mixer in mixers:
         mixer.boundaries = boundaries
@@ -218,14 +236,40 @@ def _convolve(installed: Callable[..., Tensor], states: Tensor, weight: Tensor, 
         return convolve(states, weight, *args, **kwargs)
     mixer.has_used_boundaries = True
     kwargs.pop("seq_idx", None)  # it describes the tokens without the gaps
-    _, num_channels, num_tokens = states.shape
     gap = (weight.shape[-1] - 1) * kwargs.get("dilation", 1)
-    positions = torch.arange(num_tokens, device=states.device) + gap * (boundaries.seq_index + 1)
-    spaced = states.new_zeros(1, num_channels, num_tokens + gap * len(boundaries.sequences.lengths))
-    spaced.index_copy_(2, positions, states)
-    if boundaries.branches:
-        boundaries.branches.fill_gaps(spaced, states, gap)
+    if boundaries.uses_cpu_code:
+        spaced, positions = _insert_gaps(states.mT, boundaries, gap, dim=1)
+        return _convolve_rows(spaced, weight, *args, **kwargs).index_select(1, positions - gap).mT
+    spaced, positions = _insert_gaps(states, boundaries, gap, dim=2)
     return convolve(spaced, weight, *args, **kwargs).index_select(2, positions)
+
+
+def _insert_gaps(states: Tensor, boundaries: _Boundaries, gap: int, *, dim: int) -> tuple[Tensor, Tensor]:
+    """Returns `states` with `gap` more tokens before each sequence, and the original tokens' positions in it."""
+    positions = torch.arange(states.shape[dim], device=states.device) + gap * (boundaries.seq_index + 1)
+    shape = list(states.shape)
+    shape[dim] += gap * len(boundaries.sequences.lengths)
+    spaced = states.new_zeros(shape).index_copy_(dim, positions, states)
+    if boundaries.branches:
+        boundaries.branches.fill_gaps(spaced, states, gap, dim=dim)
+    return spaced, positions
+
+
+def _convolve_rows(
+    rows: Tensor, weight: Tensor, bias: Tensor | None = None, activation: str | None = None, **_: object
+) -> Tensor:
+    """Convolves (1, tokens, channels) without padding. On a CPU, it's twice as fast as transposing for `conv1d`."""
+    from transformers.activations import ACT2FN
+
+    taps = weight.T.contiguous()
+    length = rows.shape[1] - len(taps) + 1
+    sums = rows[:, :length] * taps[0]
+    for offset in range(1, len(taps)):
+        sums.addcmul_(rows[:, offset : offset + length], taps[offset])
+    if bias is not None:
+        sums += bias
+    output: Tensor = ACT2FN[activation](sums) if activation else sums
+    return output.to(rows.dtype)
 
 
 def _scan(recurrence: _Recurrence, installed: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
@@ -247,6 +291,8 @@ def _scan(recurrence: _Recurrence, installed: Callable[..., Any], *args: Any, **
     function = functools.partial(_scan_each, recurrence, scan, options)
     if recurrence.kernel and boundaries.allows_kernels and _fits_kernel(args[0]) and (operations := _import_fla()):
         function = functools.partial(_call_kernel, getattr(operations, recurrence.kernel), options)
+    elif recurrence.has_cpu_code and boundaries.uses_cpu_code:
+        return boundaries.delta_rule.scan(*inputs), None
     if boundaries.branches:
         chunk_size = kwargs.get("chunk_size", _DEFAULT_CHUNK_SIZE)
         can_resume = bool(recurrence.initial_state)
