@@ -7,7 +7,7 @@ initial state, so it rereads the whole path.
 
 As in prefixes.py, the copies of inputs and states are made for a few branches at a time, and made again in the backward
 pass. A tree then needs no more memory than packed sequences with as many tokens. The cost is a second forward scan.
-On CPUs, the gated delta rule avoids both the copies and the second scan (delta_rule.py).
+On CPUs, the gated delta rule follows the tree itself (delta_rule.py).
 """
 
 import math

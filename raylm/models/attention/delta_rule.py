@@ -1,8 +1,8 @@
 """The gated delta rule (arXiv:2412.06464, section 3.3) over packed sequences and prefix trees, for CPUs.
 
 Like any chunked scan, it mixes a chunk's tokens with matmuls, and passes a state from chunk to chunk. But a token reads
-its ancestors, rather than all earlier tokens, so a chunk can hold several sequences or branches. No token is padded,
-copied or scanned twice. A chunk's tensors fit in the cache, but a GPU would be idle between so many small operators.
+its ancestors, rather than all earlier tokens, so a chunk can hold several sequences or branches. No token is padded
+or scanned twice. A chunk's tensors fit in the cache, but a GPU would be idle between so many small operators.
 """
 
 import math
@@ -77,12 +77,15 @@ class DeltaRule:
         """Returns each token's output, with the shape of `value` and the dtype of `query`. It's computed in fp32.
 
         Args:
-            query: (1, tokens, heads, key_dim). Queries and keys are L2-normalized here.
-            key: (1, tokens, heads, key_dim).
+            query: (1, tokens, key_heads, key_dim). Queries and keys are L2-normalized here.
+            key: (1, tokens, key_heads, key_dim). Consecutive heads may share a query and key.
             value: (1, tokens, heads, value_dim).
             log_decay: (1, tokens, heads), at most 0.
             beta: (1, tokens, heads).
         """
+        if (group_size := value.shape[2] // key.shape[2]) > 1:
+            query = query.repeat_interleave(group_size, dim=2)
+            key = key.repeat_interleave(group_size, dim=2)
         sizes = [len(chunk.inherits) for chunk in self._chunks]
         inputs = (query, key, value, log_decay[..., None], beta[..., None])
         parts = [tensor.squeeze(0).index_select(0, self._order).float().split(sizes) for tensor in inputs]
@@ -143,7 +146,8 @@ def _scan_chunk(
     """
     total = chunk.ancestors @ log_decay
     state_decays = _exponentiate(total, chunk.inherits[:, None])
-    decays = _exponentiate(total - total.mT, chunk.ancestors.bool())
+    # The diagonal's gradients would cancel, but leave rounding errors that exceed a strong decay's whole gradient.
+    decays = _exponentiate((total - total.mT).tril(-1), chunk.ancestors.bool())
     query_scales = _compute_inverse_norms(query) / math.sqrt(query.shape[-1])
     key_scales = _compute_inverse_norms(key)
     rates = beta * key_scales

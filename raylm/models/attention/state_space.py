@@ -256,16 +256,16 @@ def _insert_gaps(states: Tensor, boundaries: _Boundaries, gap: int, *, dim: int)
 
 
 def _convolve_rows(
-    rows: Tensor, weight: Tensor, bias: Tensor | None = None, activation: str | None = None, **_: object
+    rows: Tensor, weight: Tensor, bias: Tensor | None = None, activation: str | None = None, dilation: int = 1, **_: Any
 ) -> Tensor:
     """Convolves (1, tokens, channels) without padding. On a CPU, it's twice as fast as transposing for `conv1d`."""
     from transformers.activations import ACT2FN
 
     taps = weight.T.contiguous()
-    length = rows.shape[1] - len(taps) + 1
+    length = rows.shape[1] - (len(taps) - 1) * dilation
     sums = rows[:, :length] * taps[0]
-    for offset in range(1, len(taps)):
-        sums.addcmul_(rows[:, offset : offset + length], taps[offset])
+    for index in range(1, len(taps)):
+        sums.addcmul_(rows.narrow(1, index * dilation, length), taps[index])
     if bias is not None:
         sums += bias
     output: Tensor = ACT2FN[activation](sums) if activation else sums

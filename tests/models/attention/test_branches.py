@@ -10,7 +10,7 @@ from torch import Tensor, nn
 
 from raylm.config.trainer import LoraConfig
 from raylm.data.batching.batch import PackedBatch, collate
-from raylm.models.attention import branches
+from raylm.models.attention import branches, state_space
 from raylm.models.lora.apply import add_lora
 from raylm.objectives.module import LossModule
 from raylm.training.data.workload import MicroBatchShape
@@ -65,7 +65,7 @@ def test_a_tree_has_the_gradients_of_separate_sequences(feature: str, option: st
     assert measure_error(feature, make_tree(SEQUENCES), option) < TOLERANCE["fp32"]
 
 
-@pytest.mark.parametrize("feature", ["gated delta", "kimi delta", "mamba 1", "mamba 2"])
+@pytest.mark.parametrize("feature", ["kimi delta", "mamba 1", "mamba 2"])
 def test_the_comparison_notices_paths_that_lack_their_start(feature: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """The scan still reads 50 tokens of each prefix, so this also shows that the models' states last longer."""
     batch = make_tree(SEQUENCES)
@@ -78,8 +78,14 @@ def test_the_comparison_notices_paths_that_lack_their_start(feature: str, monkey
     assert measure_error(feature, batch) > 10 * TOLERANCE["fp32"]
 
 
+def set_reference_boundaries(*args: Any, is_reference: bool, **kwargs: Any) -> None:
+    state_space.set_boundaries(*args, is_reference=True, **kwargs)
+
+
 def test_random_trees_with_many_saved_states(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raylm.models.attention.state_space._DEFAULT_CHUNK_SIZE", 4)
+    """The CPU scans the branches as a GPU without kernels would."""
+    monkeypatch.setattr(state_space, "_DEFAULT_CHUNK_SIZE", 4)
+    monkeypatch.setattr("raylm.objectives.module.set_boundaries", set_reference_boundaries)
     check_random_trees("gated delta", "segments", CPU, "checkpointing", num_trees=8)
 
 
@@ -130,3 +136,11 @@ def test_a_tree_stays_within_the_planned_memory(
     actual = trace.trace_micro_batch(module, traced, precision="fp32", accumulated=False)
     assert actual.activations <= 1.1 * planned.activations  # all layers share the indices, which count in a tiny model
     assert actual.peak <= planned.peak
+
+    module.to_empty(device=CPU)  # a CPU runs other code than the plan traces
+    for weight in module.parameters():
+        nn.init.zeros_(weight)
+    with trace.LiveMemoryMode([*module.parameters(), *module.buffers()], CPU) as live:
+        module(batch)[0].backward()
+    print(live.peak / planned.peak)
+    assert live.peak <= planned.peak

@@ -13,7 +13,7 @@ from transformers.models.qwen3_5 import modeling_qwen3_5
 
 from raylm.config.shared import ModelConfig
 from raylm.exporting.overflow import run_in_fp32
-from raylm.models.attention.state_space import CONVOLUTION, RECURRENCES, REFERENCE_ONLY
+from raylm.models.attention.state_space import CONVOLUTION, RECURRENCES, REFERENCE_ONLY, _convolve_rows
 from raylm.models.load import load_as_stored
 from raylm.objectives.module import LossModule
 from raylm.objectives.probe import PackingError
@@ -36,6 +36,14 @@ def test_the_reference_of_a_delta_rule_runs_in_bf16(family: str) -> None:
     with torch.autocast("cpu", torch.bfloat16):
         loss = module(BATCH)[0]
     torch.testing.assert_close(loss, module(BATCH)[0], rtol=3e-2, atol=0)
+
+
+def test_the_convolution_for_cpus_can_be_dilated() -> None:
+    """Qwen 4 asks for that in later versions of Transformers."""
+    rows = torch.randn(1, 20, 6)
+    layer = torch.nn.Conv1d(6, 6, 4, dilation=3, groups=6)
+    output = _convolve_rows(rows, layer.weight.squeeze(1), layer.bias, dilation=3)
+    torch.testing.assert_close(output, layer(rows.mT).mT)
 
 
 def test_every_function_for_which_transformers_has_a_kernel_is_known() -> None:
