@@ -13,7 +13,6 @@ from typing import NamedTuple
 import numpy as np
 import torch
 from torch import Tensor
-from torch.nn import functional
 
 CHUNK_SIZE = 64
 _NORM_EPSILON = 1e-6

@@ -137,10 +137,9 @@ def test_a_tree_stays_within_the_planned_memory(
     assert actual.activations <= 1.1 * planned.activations  # all layers share the indices, which count in a tiny model
     assert actual.peak <= planned.peak
 
-    module.to_empty(device=CPU)  # a CPU runs other code than the plan traces
+    module.to_empty(device=CPU)  # a CPU doesn't run the code that the plan traces
     for weight in module.parameters():
         nn.init.zeros_(weight)
     with trace.LiveMemoryMode([*module.parameters(), *module.buffers()], CPU) as live:
         module(batch)[0].backward()
-    print(live.peak / planned.peak)
     assert live.peak <= planned.peak
