@@ -71,7 +71,6 @@ class DeltaRule:
         self._order = torch.tensor(list(parents))
         self._chunks = list(_cut_chunks(parents))
 
-    @torch.autocast("cpu", enabled=False)
     def scan(self, query: Tensor, key: Tensor, value: Tensor, log_decay: Tensor, beta: Tensor) -> Tensor:
         """Returns each token's output, with the shape of `value` and the dtype of `query`. It's computed in fp32.
 
@@ -91,11 +90,12 @@ class DeltaRule:
         zeros = torch.zeros(*key.shape[2:], value.shape[-1], dtype=torch.float32, device=key.device)
         scanned: list[_Scanned] = []
         outputs = []
-        for chunk, *tensors in zip(self._chunks, *parts, strict=True):
-            state = scanned[chunk.source.chunk].compute_state(chunk.source.row) if chunk.source else zeros
-            output, result = _scan_chunk(chunk, state, *(tensor.transpose(0, 1) for tensor in tensors))
-            outputs.append(output.transpose(0, 1))
-            scanned.append(result)
+        with torch.autocast("cpu", enabled=False):
+            for chunk, tensors in zip(self._chunks, zip(*parts, strict=True), strict=True):
+                state = scanned[chunk.source.chunk].compute_state(chunk.source.row) if chunk.source else zeros
+                output, result = _scan_chunk(chunk, state, *(tensor.transpose(0, 1) for tensor in tensors))
+                outputs.append(output.transpose(0, 1))
+                scanned.append(result)
         return torch.cat(outputs).to(query.dtype).index_select(0, self._order.argsort())[None]
 
 
@@ -164,4 +164,5 @@ def _exponentiate(log_decays: Tensor, mask: Tensor) -> Tensor:
 
 
 def _compute_inverse_norms(vectors: Tensor) -> Tensor:
-    return (torch.linalg.vector_norm(vectors, dim=-1, keepdim=True).square() + _NORM_EPSILON).rsqrt()
+    norms: Tensor = torch.linalg.vector_norm(vectors, dim=-1, keepdim=True)
+    return (norms.square() + _NORM_EPSILON).rsqrt()

@@ -10,7 +10,7 @@ which take the boundaries. Any other recurrence costs one call per sequence and 
 from each branch's prefix instead (branches.py).
 
 CPUs have faster code for the convolution and the gated delta rule (delta_rule.py). The startup checks compare it with
-Transformers' functions. Memory plans trace those functions too, which need more memory.
+Transformers' functions. Memory plans trace those functions too, which need about as much memory or more.
 
 Transformers would also call an installed package's GPU kernels with CPU and meta tensors. Those get its reference code.
 """
