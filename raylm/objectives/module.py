@@ -15,6 +15,7 @@ from torch.nn.attention import SDPBackend, sdpa_kernel
 from raylm.data.batching.batch import PackedBatch
 from raylm.models.attention.packed import SEGMENTS, WITH_PREFIXES, build_packed_arguments
 from raylm.models.attention.prefixes import TreeLayout
+from raylm.models.attention.spans import Spans
 from raylm.models.attention.sparse import build_sparse_arguments, has_sparse_attention
 from raylm.models.attention.state_space import prepare_mixers, set_boundaries
 from raylm.models.attention.support import choose_reference_attention
@@ -206,6 +207,8 @@ class LossModule(nn.Module):
             self._expert_choices.set_tokens(ids, positions)
         arguments = build_image_arguments(model, ids, positions, lengths, batch.images)
         arguments |= build_packed_arguments(lengths, attention, ids.device, batch.group)
+        if attention == SEGMENTS and ids.is_cpu:
+            arguments["spans"] = Spans(lengths.tolist(), tree.paths if tree else None)
         if has_sparse_attention(model.config):
             arguments |= build_sparse_arguments(lengths, ids.device)
         output = get_backbone(model)(input_ids=ids, use_cache=False, **arguments, **tree_arguments)

@@ -41,7 +41,7 @@ def _break_segments(monkeypatch: pytest.MonkeyPatch, error: Exception) -> None:
     def fail(*arguments: Any, **options: Any) -> None:
         raise error
 
-    monkeypatch.setattr(packed, "segments_attention", fail)
+    monkeypatch.setattr(packed, "_check_arguments", fail)
 
 
 @pytest.mark.parametrize(

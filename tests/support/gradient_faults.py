@@ -72,7 +72,8 @@ def plant_fault(fault: str, attention: str) -> AbstractContextManager[Any]:
     if not fault:
         return nullcontext()
     name = f"{attention}_attention"
-    return mock.patch.object(packed, name, partial((FAULTS | _OTHER_FAULTS)[fault], getattr(packed, name)))
+    faulty = partial((FAULTS | _OTHER_FAULTS)[fault], getattr(packed, name))
+    return mock.patch.multiple(packed, **{name: faulty}, _is_plain=lambda *arguments: False)  # as on a GPU
 
 
 @contextmanager

@@ -89,7 +89,7 @@ def test_a_reused_verdict_gives_the_same_model_and_random_state(
 ) -> None:
     """This model has a logit scale, and falls back to another attention."""
     monkeypatch.setattr(load, "_VERDICTS", {})
-    monkeypatch.setattr(packed, "segments_attention", mock.Mock(side_effect=TypeError("planted")))
+    monkeypatch.setattr(packed, "_check_arguments", mock.Mock(side_effect=TypeError("planted")))
     config = make_config(save_tiny_model("granite", tmp_path / "model", logits_scaling=3.0), tmp_path / "run")
     use = replace(make_policy_use(config), packs_sequences=False)
 

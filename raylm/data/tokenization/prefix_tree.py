@@ -29,19 +29,22 @@ class PrefixTree:
 
 
 def build_prefix_tree(sequences: Sequence[np.ndarray]) -> PrefixTree:
-    """Returns the tree of one or more sequences of token ids. Its branches keep the sequences' order."""
-    lengths = np.array([len(ids) for ids in sequences])
-    boundaries = lengths.cumsum()[:-1]
-    originals = np.arange(lengths.sum())
-    by_sequence = np.split(originals, boundaries)  # views, so the loop writes to `originals`
-    previous = 0
+    """Returns the tree of one or more sequences of token ids. Its branches are sorted, and so depth-first."""
+    starts = np.cumsum([0, *map(len, sequences)])
+    sources = np.empty(starts[-1], np.int64)
+    branches = []
+    paths = []
+    path = np.zeros(0, np.int64)
+    num_computed = 0
     for index, num_shared in sort_by_prefix(sequences):
-        by_sequence[index][:num_shared] = by_sequence[previous][:num_shared]
-        lengths[index] -= num_shared
-        previous = index
-    computed, sources = np.unique(originals, return_inverse=True)
-    paths = [path for path, length in zip(np.split(sources, boundaries), lengths, strict=True) if length]
-    return PrefixTree(computed, sources, lengths[lengths > 0], paths)
+        branch = np.arange(starts[index] + num_shared, starts[index + 1])
+        path = np.append(path[:num_shared], np.arange(num_computed, num_computed + len(branch)))
+        sources[starts[index] : starts[index + 1]] = path
+        num_computed += len(branch)
+        if len(branch):
+            branches.append(branch)
+            paths.append(path)
+    return PrefixTree(np.concatenate(branches), sources, np.array(list(map(len, branches))), paths)
 
 
 def count_tree_tokens(sequences: Sequence[np.ndarray]) -> int:

@@ -3,7 +3,8 @@
 A micro-batch is one packed sequence: all tokens, and the boundaries of the sequences in it (`cu_seq_lens`, as in
 flash-attention). `segments` runs PyTorch's SDPA on one sequence at a time. It needs no mask and computes no products
 across boundaries. On a CPU, this is faster than one large product with a mask, because 1,024 packed tokens are about
-seven conversations of Alpaca's length. The cost is a Python call per sequence and layer.
+seven conversations of Alpaca's length. The cost is a Python call per sequence and layer. On CPUs, layers with plain
+attention use spans.py instead.
 
 Models pass different arguments to their attention function. `segments` raises an error for unknown arguments, because
 ignoring them would change the output.
@@ -21,7 +22,8 @@ from torch.nn import functional
 from torch.nn.functional import scaled_dot_product_attention
 
 from raylm.errors import ModelError
-from raylm.models.attention.prefixes import accept_trees, compute_boundaries
+from raylm.models.attention.prefixes import AttentionFunction, accept_trees, compute_boundaries
+from raylm.models.attention.spans import Spans
 from raylm.models.attention.ulysses import attend_by_heads
 from raylm.utils.device import raise_recompile_limit
 from raylm.utils.kernels import find_package_problem, has_package
@@ -201,6 +203,7 @@ HARMLESS_ARGUMENTS = frozenset(
     }
 )
 """Arguments that models pass to their attention function and that do not change its output."""
+_SPAN_ARGUMENTS = frozenset({"cu_seq_lens_q", "tree_layout", "dropout", "scaling", "sliding_window", "is_causal"})
 
 
 def segments_attention(
@@ -407,6 +410,34 @@ def _check_arguments(
         raise NotImplementedError(f"{name} attention doesn't support {', '.join(unknown)}")
 
 
+def _accept_spans(attention: AttentionFunction) -> AttentionFunction:
+    """Returns `attention` with an optional argument `spans`, which takes its place in the layers that it supports."""
+
+    def attend(
+        module: torch.nn.Module,
+        query: Tensor,
+        key: Tensor,
+        value: Tensor,
+        attention_mask: Tensor | None,
+        *,
+        spans: Spans | None = None,
+        **kwargs: Any,
+    ) -> tuple[Tensor, None]:
+        if spans is None or query.shape[-1] != value.shape[-1] or not _is_plain(kwargs, spans.longest_sequence):
+            return attention(module, query, key, value, attention_mask, **kwargs)
+        _check_arguments("segments", module, query, attention_mask, kwargs.get("is_causal"), {})
+        return spans.attend(query, key, value, scale=kwargs.get("scaling")), None
+
+    return attend
+
+
+def _is_plain(arguments: Mapping[str, Any], longest_sequence: int) -> bool:
+    """Returns whether each token attends to all earlier ones of its sequence, with an unchanged softmax."""
+    names = {name for name, argument in arguments.items() if argument is not None} - HARMLESS_ARGUMENTS
+    window = arguments.get("sliding_window") or longest_sequence
+    return names <= _SPAN_ARGUMENTS and window >= longest_sequence and not arguments.get("dropout")
+
+
 def register_varlen() -> str:
     """Registers `varlen` with Transformers, and returns its name there."""
     from transformers.modeling_utils import ALL_ATTENTION_FUNCTIONS
@@ -436,5 +467,5 @@ def register_segments() -> str:
             return segments_attention(*args, **kwargs)
         return attend_by_heads(segments_attention, group, *args, **kwargs)
 
-    ALL_ATTENTION_FUNCTIONS.register(SEGMENTS, torch.compiler.disable(accept_trees(attend)))
+    ALL_ATTENTION_FUNCTIONS.register(SEGMENTS, torch.compiler.disable(_accept_spans(accept_trees(attend))))
     return SEGMENTS

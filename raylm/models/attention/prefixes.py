@@ -5,7 +5,8 @@ queries belong to the last keys, which is how `segments` and the flash-attention
 
 A long conversation has many times more copies than computed tokens. So they're made for a few branches at a time, and
 made again in the backward pass instead of being stored. A tree then needs no more memory than packed sequences with as
-many tokens. The cost is a second forward pass through the attention kernel.
+many tokens. The cost is a second forward pass through the attention kernel. On CPUs, spans.py avoids both for plain
+attention.
 """
 
 from collections.abc import Callable, Iterator, Sequence

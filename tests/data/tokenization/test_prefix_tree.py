@@ -8,9 +8,9 @@ from tests.data.trees import TREE_SHAPES, TreeShape, count_distinct_prefixes, gr
 def test_a_branch_attends_to_its_whole_sequence() -> None:
     sequences = [np.array(ids) for ids in ([5, 6, 7, 2], [9], [5, 6], [5, 6, 7, 3, 4], [9])]
     tree = build_prefix_tree(sequences)
-    assert np.concatenate(sequences)[tree.computed].tolist() == [7, 2, 9, 5, 6, 3, 4]
-    assert tree.branch_lengths.tolist() == [2, 1, 2, 2]
-    assert [path.tolist() for path in tree.paths] == [[3, 4, 0, 1], [2], [3, 4], [3, 4, 0, 5, 6]]
+    assert np.concatenate(sequences)[tree.computed].tolist() == [5, 6, 7, 2, 3, 4, 9]
+    assert tree.branch_lengths.tolist() == [2, 2, 2, 1]
+    assert [path.tolist() for path in tree.paths] == [[0, 1], [0, 1, 2, 3], [0, 1, 2, 4, 5], [6]]
 
 
 @given(TREE_SHAPES)
