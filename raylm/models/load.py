@@ -18,7 +18,7 @@ from raylm.config.shared import ModelConfig
 from raylm.errors import TORCHVISION, ModelError, first_line
 from raylm.models.attention.packed import AttentionTraits, resolve_attention
 from raylm.models.attention.state_space import prepare_mixers
-from raylm.models.attention.support import find_unsupported_attention
+from raylm.models.attention.support import find_unsupported_attention, get_attention_dropout
 from raylm.models.classes import check_decoder_only, explain_not_decoder_only, get_auto_class
 from raylm.models.files.dequantize import describe_converted
 from raylm.models.files.download import fetch_model
@@ -286,11 +286,10 @@ def select_attention(
     Raises:
         ModelError: The requested implementation isn't installed or doesn't support this model, device or precision.
     """
-    text_config = hf_config.get_text_config()
     traits = AttentionTraits(
         unsupported=find_unsupported_attention(hf_config),
         head_dim=find_largest_head_dim(hf_config),
-        dropout=getattr(text_config, "attention_dropout", None) or getattr(text_config, "attn_pdrop", None) or 0.0,
+        dropout=get_attention_dropout(hf_config),
         precision=precision,
     )
     return resolve_attention(config.attention, device, traits)

@@ -8,9 +8,16 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from raylm.config.train import TrainConfig
-from raylm.data.batching.micro_batches import PackingOptions, count_computed_tokens, estimate_time, plan_micro_batches
+from raylm.data.batching.micro_batches import (
+    MIN_SAVING,
+    PackingOptions,
+    count_computed_tokens,
+    estimate_time,
+    plan_micro_batches,
+)
 from raylm.data.batching.sampler import BatchOrder
 from raylm.data.tokenization.table import TokenTable, gather_examples
+from raylm.models.attention.support import has_plain_attention
 from raylm.models.rope import depends_on_batch
 from raylm.objectives.probe import find_model_obstacle
 from raylm.objectives.roles import find_setting_obstacle
@@ -30,6 +37,10 @@ _SAMPLE_EXAMPLES = 16_384
 _ATTENTION_WIDTHS = 14
 """The sequence length, in multiples of the hidden size, at which attention costs as much as the matrices. Per token and
 layer, the matrices take about 28 x width² operations, and causal attention takes 2 x width x length."""
+_MIN_SAVING_WITH_SPANS = 0.02
+_MIN_SAVING_WITHOUT_SPANS = 0.2
+"""On CPUs, a tree costs about as much as packed sequences if its attention is plain (models/attention/spans.py).
+Otherwise, it runs the attention twice, which can be a quarter of a step there."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,22 +54,26 @@ class PackingEstimate:
 
 
 def make_packing_options(
-    config: TrainConfig, hf_config: "PreTrainedConfig", *, shares_prefixes: bool
+    config: TrainConfig, hf_config: "PreTrainedConfig", *, shares_prefixes: bool, on_gpu: bool = True
 ) -> PackingOptions:
     """Returns the packing options that a run is expected to use. A sequence-parallel group counts as one rank."""
     packs = not depends_on_batch(hf_config, config.max_seq_len)
+    has_spans = has_plain_attention(hf_config, config.max_seq_len)
+    cpu_saving = _MIN_SAVING_WITH_SPANS if has_spans else _MIN_SAVING_WITHOUT_SPANS
     return PackingOptions(
         max_tokens=config.training.micro_batch_limit if packs else 1,
         shares_prefixes=shares_prefixes,
         world_size=config.cluster.max_workers // config.training.sequence_parallel_size,
         attention_tokens=_ATTENTION_WIDTHS * getattr(hf_config.get_text_config(), "hidden_size", math.inf),
+        min_saving=MIN_SAVING if on_gpu else cpu_saving,
     )
 
 
 def get_packing_options(config: TrainConfig, strategy: "Strategy") -> PackingOptions:
     """Returns a running worker's packing options, based on what its model turned out to support."""
     module = strategy.module
-    options = make_packing_options(config, module.model.config, shares_prefixes=module.shares_prefixes)
+    on_gpu = strategy.device.type == "cuda"
+    options = make_packing_options(config, module.model.config, shares_prefixes=module.shares_prefixes, on_gpu=on_gpu)
     num_groups = strategy.world_size // config.training.sequence_parallel_size
     return replace(options, max_tokens=options.max_tokens if module.packs_sequences else 1, world_size=num_groups)
 

@@ -9,16 +9,19 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from transformers import AutoConfig
 
 import raylm
 from raylm.config.train import TrainConfig
+from raylm.data.batching.micro_batches import count_computed_tokens, plan_micro_batches
+from raylm.data.tokenization.table import Example
 from raylm.runs.metrics import read_metrics
 from raylm.runs.row_log import TRAINED
 from raylm.runs.run_dir import RunDir
 from raylm.trainer.data import WorkerData
 from raylm.trainer.job import WorkerJob
 from raylm.trainer.main import train_worker
-from raylm.trainer.micro_batches import warn_about_split_turns
+from raylm.trainer.micro_batches import make_packing_options, warn_about_split_turns
 from raylm.training.callbacks import Callback, Run, StepResult
 from raylm.training.data.datasets import PreparedData, prepare_data
 from raylm.training.data.idle_workers import warn_about_idle_workers
@@ -309,3 +312,25 @@ def test_following_the_advice_for_idle_workers_ends_the_warning(
     assert f"set {advice} " in warning
     assert not warn(advice)
     assert not warn("training.global_batch_size=7"), "a little idling is fine"
+
+
+@pytest.mark.parametrize(
+    ("model_type", "settings", "on_gpu", "num_computed"),
+    [
+        ("llama", {}, False, [95, 85]),
+        ("mistral", {"sliding_window": MAX_SEQ_LEN}, False, [95, 85]),
+        ("llama", {}, True, [100, 85]),
+        ("mistral", {"sliding_window": 16}, False, [100, 100]),
+        ("gpt2", {}, False, [100, 100]),  # it has dropout
+        ("qwen3_5_text", {}, False, [100, 100]),
+    ],
+)
+def test_a_prefix_is_shared_only_if_that_pays(
+    model_type: str, settings: dict[str, int], on_gpu: bool, num_computed: list[int], configure: Configure
+) -> None:
+    hf_config = AutoConfig.for_model(model_type, **settings)
+    options = make_packing_options(configure(), hf_config, shares_prefixes=True, on_gpu=on_gpu)
+    for num_shared, expected in zip((5, 15), num_computed, strict=True):
+        examples = [Example([np.array([0] * num_shared + [rest] * (50 - num_shared))], 1) for rest in (1, 2)]
+        [planned] = plan_micro_batches(examples, options)
+        assert count_computed_tokens(examples, planned) == expected

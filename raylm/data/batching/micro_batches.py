@@ -19,7 +19,7 @@ from raylm.data.tokenization.prefix_tree import count_common_prefix, count_tree_
 from raylm.data.tokenization.table import Example
 
 MIN_SAVING = 0.1
-"""The share of a step's work that prefix trees must save. Below it, their slower attention cancels the gain."""
+"""The share of a step's work that prefix trees must save on GPUs. Below it, their slower attention cancels the gain."""
 _ROUND_OVERHEAD = 0.25
 """The assumed cost of a round's kernel launches and collectives, as a share of a full micro-batch."""
 _BALANCED = 0.9
@@ -39,6 +39,8 @@ class PackingOptions:
     world_size: int = 1
     attention_tokens: float = math.inf
     """The sequence length at which attention costs as much as the rest of the model."""
+    min_saving: float = MIN_SAVING
+    """The share of a step's work that prefix trees must save to be faster."""
 
 
 class MicroBatch(NamedTuple):
@@ -127,7 +129,8 @@ class _StepTree:
             micro_batches = self._pack(starts, sizes, costs)
             batch_costs = [planned.cost for planned in micro_batches]
             time = estimate_time(batch_costs, world_size)
-            yield _Plan(micro_batches, _add_overhead(time / (1 - MIN_SAVING), len(micro_batches), self._options))
+            slower_time = time / (1 - self._options.min_saving)
+            yield _Plan(micro_batches, _add_overhead(slower_time, len(micro_batches), self._options))
             is_divisible = np.diff(starts, append=len(self._order)) > 1
             limit = int(_SHRINK * min(limit, sizes[is_divisible].max(initial=0)))
             shortest_time = max(sum(batch_costs) / world_size, costs[~is_divisible].max(initial=0))

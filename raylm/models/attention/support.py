@@ -34,6 +34,23 @@ def find_unsupported_attention(hf_config: "PreTrainedConfig") -> frozenset[str]:
     return frozenset(unsupported)
 
 
+def get_attention_dropout(hf_config: "PreTrainedConfig") -> float:
+    """Returns the dropout rate of attention probabilities."""
+    text_config = hf_config.get_text_config()
+    return getattr(text_config, "attention_dropout", None) or getattr(text_config, "attn_pdrop", None) or 0.0
+
+
+def has_plain_attention(hf_config: "PreTrainedConfig", max_seq_len: int) -> bool:
+    """Predicts whether `spans` will support all layers. A wrong answer costs only time."""
+    text_config = hf_config.get_text_config()
+    layer_types = set(getattr(text_config, "layer_types", None) or ())
+    window = getattr(text_config, "sliding_window", None) or max_seq_len
+    is_latent = hasattr(text_config, "v_head_dim")
+    has_plain_scores = not get_attention_dropout(hf_config) and "sdpa" not in find_unsupported_attention(hf_config)
+    has_plain_layers = layer_types <= {"full_attention", "sliding_attention"} and not is_latent
+    return has_plain_scores and has_plain_layers and window >= max_seq_len
+
+
 def choose_reference_attention(model: "PreTrainedModel") -> str:
     """Returns the implementation that the startup checks trust: `sdpa` if it computes the model's whole attention.
 

@@ -89,7 +89,7 @@ def plan_training(
         tokens_per_step = workload.count_step_tokens(config)
     else:
         warn_about_split_turns(config, data.table, obstacle)
-        options = make_packing_options(config, module.model.config, shares_prefixes=not obstacle)
+        options = make_packing_options(config, module.model.config, shares_prefixes=not obstacle, on_gpu=on_gpu)
         packing = estimate_packing(data.table, order, options)
         warn_about_small_micro_batches(data.table, order, options)
         tokens_per_step = data.scale * data.table.sum_weighted(data.table.lengths) / max(1, order.steps_per_epoch[0])
