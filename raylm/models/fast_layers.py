@@ -13,6 +13,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
+from raylm.models.rms_norm import apply_rms_norm
 from raylm.models.structure import add_mixin
 from raylm.utils.dtypes import get_matmul_dtype
 
@@ -66,7 +67,7 @@ class _AdapterFirst(FastLayer):
 
 
 class _FusedNorm(FastLayer):
-    """Uses PyTorch's fused kernel in fp32, and rounds the result once instead of once per layer that reads it."""
+    """Uses a fused kernel in fp32, and rounds the result once instead of once per layer that reads it."""
 
     weight_offset: int
 
@@ -76,7 +77,7 @@ class _FusedNorm(FastLayer):
         weight = self.weight.float()
         if self.weight_offset:
             weight = weight + self.weight_offset
-        normalized = functional.rms_norm(hidden_states.float(), weight.shape, weight, _get_epsilon(self))
+        normalized = apply_rms_norm(hidden_states.float(), weight, _get_epsilon(self))
         return normalized.to(get_matmul_dtype(hidden_states))
 
 

@@ -11,6 +11,8 @@ from raylm.utils.dtypes import get_matmul_dtype
 
 PRODUCT_ELEMENTS = 2**24
 """Maximum size of a 16-bit product that is added to the fp32 gradient of the output layer."""
+_CPU_BLOCK_ELEMENTS = 2**19
+"""A CPU takes the softmax of so many logits at a time, so that its passes over them stay in the cache."""
 
 
 def next_token_loss(
@@ -87,35 +89,47 @@ class _FusedCrossEntropy(torch.autograd.Function):
         needs_grad = [need and is_grad_enabled for need in ctx.needs_input_grad[:3]]
         states = hidden.to(dtype)
         head = weight.to(dtype)
-        loss = torch.zeros((), dtype=torch.float32, device=hidden.device)
         gradients = OutputGradients(needs_grad, states, head, bias)
+        losses = torch.empty(len(labels), device=hidden.device) if token_losses is None else token_losses
+        block_tokens = max(1, _CPU_BLOCK_ELEMENTS // len(head)) if hidden.is_cpu else chunk_tokens
         for start in range(0, len(labels), chunk_tokens):
-            part = states[start : start + chunk_tokens]
-            target = labels[start : start + chunk_tokens, None]
-            logits = compute_logits(part, OutputLayer(head, bias, cap))
-            slope = compute_softcap_slope(logits, cap)
-            target_logits = logits.gather(1, target).squeeze(1)
-            if smoothing:
-                target_logits = (1 - smoothing) * target_logits + smoothing * logits.mean(-1)
-            losses = _apply_softmax(logits) - target_logits
-            loss += losses.sum()
-            if token_losses is not None:
-                token_losses[start : start + chunk_tokens] = losses
+            part = slice(start, start + chunk_tokens)
+            products = states[part] @ head.t()
+            for first in range(0, len(products), block_tokens):
+                block = slice(first, first + block_tokens)
+                losses[part][block] = _compute_losses(
+                    products[block], labels[part][block], OutputLayer(head, bias, cap), smoothing, any(needs_grad)
+                )
             if any(needs_grad):
-                if smoothing:
-                    logits -= smoothing / logits.shape[1]
-                logits.scatter_add_(1, target, logits.new_full(target.shape, smoothing - 1.0))
-                gradients.add(start, logits, slope)
-            del logits, slope  # before the next chunk's are allocated
+                gradients.add(start, products, None)
+            del products  # before the next chunk's are allocated
         del head
         ctx.grads = gradients.finish(hidden.dtype, weight.dtype)
-        return loss
+        return losses.sum()
 
     @staticmethod
     def backward(ctx: FunctionCtx, grad_output: Tensor) -> tuple[Tensor | None, ...]:
         grads = tuple(None if grad is None else grad.mul_(grad_output) for grad in ctx.grads)
         ctx.grads = None
         return (*grads, *(None,) * 7)
+
+
+def _compute_losses(products: Tensor, labels: Tensor, head: OutputLayer, smoothing: float, needs_grad: bool) -> Tensor:
+    """Returns each label's loss. `products`, the states times the output layer's weight, become their own gradient."""
+    logits = _finish_logits(products, head)
+    slope = compute_softcap_slope(logits, head.cap)
+    targets = labels[:, None]
+    target_logits = logits.gather(1, targets).squeeze(1)
+    if smoothing:
+        target_logits = (1 - smoothing) * target_logits + smoothing * logits.mean(-1)
+    losses = _apply_softmax(logits) - target_logits
+    if not needs_grad:
+        return losses
+    if smoothing:
+        logits -= smoothing / logits.shape[1]
+    logits.scatter_add_(1, targets, logits.new_full(targets.shape, smoothing - 1.0))
+    products.copy_(logits if slope is None else logits.mul_(slope))
+    return losses
 
 
 class _LogProbs(torch.autograd.Function):
@@ -210,14 +224,14 @@ class OutputGradients:
 
         Args:
             start: Its first position.
-            grad_logits: Gradient of its logits, (n, vocab_size) fp32. It may be overwritten.
+            grad_logits: Gradient of its logits, (n, vocab_size). It may be overwritten.
             slope: The result of `compute_softcap_slope`.
         """
         if slope is not None:
             grad_logits.mul_(slope)
         part = slice(start, start + len(grad_logits))
         if self._grad_bias is not None:
-            self._grad_bias += grad_logits.sum(0)
+            self._grad_bias += grad_logits.sum(0, dtype=torch.float32)
         grad_logits = grad_logits.to(self._states.dtype)
         if self._grad_states is not None:
             torch.mm(grad_logits, self._weight, out=self._grad_states[part])
@@ -255,7 +269,12 @@ class OutputGradients:
 
 def compute_logits(states: Tensor, head: OutputLayer) -> Tensor:
     """Returns fp32 logits, (n, vocab_size). `states` must be (n, hidden_size) and match the weight's dtype."""
-    logits = (states @ head.weight.t()).float()
+    return _finish_logits(states @ head.weight.t(), head)
+
+
+def _finish_logits(products: Tensor, head: OutputLayer) -> Tensor:
+    """Returns the fp32 logits. If the products are fp32 already, they're overwritten."""
+    logits = products.float()
     if head.bias is not None:
         logits = logits.add_(head.bias)
     if head.cap is not None:  # logit soft-capping
