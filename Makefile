@@ -60,7 +60,7 @@ $(SUFFIX_STAMP): $(STAMP)
 
 # By default, PyTorch's threads spin while they wait, which makes the comparison many times slower on a busy machine.
 quickstart: setup
-	@OMP_WAIT_POLICY=PASSIVE $(BIN)/python examples/quickstart.py
+	@OMP_WAIT_POLICY=PASSIVE GOMP_SPINCOUNT=10000 $(BIN)/python examples/quickstart.py
 
 test: setup-dev
 	$(PYTEST) -m '$(SUITE)' $(PARALLEL) $(ARGS)

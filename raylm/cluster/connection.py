@@ -46,6 +46,7 @@ LOCAL_ENVIRONMENT = {
 }
 WORKER_ENVIRONMENT = {
     "OMP_WAIT_POLICY": "PASSIVE",  # spinning threads make a shared machine many times slower
+    "GOMP_SPINCOUNT": "10000",  # but they first spin for about 0.3 ms, which bridges the gap to the next operator
     "HF_HUB_DISABLE_PROGRESS_BARS": "1",  # applies to Transformers too
 }
 """Environment variables for training processes. They must be set before PyTorch is imported."""
