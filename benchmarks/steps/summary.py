@@ -35,7 +35,7 @@ def summarize_sides(sides: Mapping[str, Measurements], steps_per_round: int) -> 
     """Returns a row for each side. Rounds have different rows, so ratios are taken within a round."""
     seconds = list_seconds(sides, steps_per_round)
     ours = sides[RAYLM].setup
-    rows = {}
+    rows: dict[str, dict[str, object]] = {}
     for name, side in sides.items():
         flops_per_second = compute_median_ratio(side.sum_rounds("flops", steps_per_round), seconds[name])
         is_comparable = side.setup["precision"] == ours["precision"]
