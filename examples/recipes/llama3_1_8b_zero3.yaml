@@ -1,6 +1,6 @@
 # yaml-language-server: $schema=../../raylm/schemas/train.json
 # Full fine-tuning of Llama-3.1-8B-Instruct with DeepSpeed ZeRO-3, on two nodes with eight 80 GB GPUs each.
-# Memory is planned, not measured: a peak of 25.7 GiB per GPU, excluding CUDA overhead. A checkpoint takes 90 GiB of disk.
+# Memory is planned, not measured: a peak of 57.7 GiB per GPU, excluding CUDA overhead. A checkpoint takes 90 GiB of disk.
 # The model is gated, so accept its license on the Hugging Face Hub and set HF_TOKEN on both nodes.
 # To submit it as a job, see docs/multi-gpu.md#scale-to-two-nodes.
 model:
