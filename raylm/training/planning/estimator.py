@@ -102,7 +102,9 @@ class MemoryEstimator:
             )
         traced = self._traces[shape, is_whole_step]
         scale = tokens / shape.tokens
-        growth = (scale - 1) * (traced.activations + _BACKWARD_FACTOR * traced.temporary)
+        # The loss works in chunks, so it stops growing once it fills one and sums the output layer's gradient in fp32.
+        loss_growth = min(scale - 1, 1) * traced.loss
+        growth = (scale - 1) * traced.activations + max(loss_growth, (scale - 1) * _BACKWARD_FACTOR * traced.temporary)
         return replace(
             traced,
             activations=round(scale * traced.activations),

@@ -18,6 +18,7 @@ from tests.support.machines import (
     describe_prefixed_workload,
     describe_run,
     describe_workload,
+    trace_exactly,
 )
 from tests.support.model_sizes import GIB
 from tests.training.planning.support import FULL, GRPO, Describe, cards, get_choice
@@ -92,9 +93,11 @@ def test_popular_runs_recompute_no_more_than_they_must(
     tmp_path: Path, model: str, method: str, machines: Machines, expected: tuple[int, str, int, int]
 ) -> None:
     config = describe_run(MODELS[model], tmp_path, f"method={method}")
-    estimate = search_layouts(config, describe_workload(config), machines)
+    workload = describe_workload(config)
+    estimate = search_layouts(config, workload, machines)
     assert (*get_choice(estimate), estimate.lighter_checkpointing) == expected
     assert estimate.has_room()
+    assert estimate.memory.peak >= 0.995 * trace_exactly(estimate, workload).peak
 
 
 def test_fp16_saves_copies_of_the_frozen_bf16_matrices(describe: Describe) -> None:
