@@ -27,6 +27,7 @@ from typing import Any
 from unittest import mock
 
 import torch
+from functorch.compile import make_boxed_func
 from peft import LoraConfig, get_peft_model
 from peft.tuners import lora
 from torch import Tensor, nn
@@ -210,14 +211,13 @@ def count_compiled(*, method: str, is_sharded: bool) -> Cost:
         with suppress(Scheduled), inductor_config.patch(_post_fusion_custom_pass=count_kernels):
             compile_fx.compile_fx_inner(graph, inputs, **options)
 
-        def allocate(_: list[Tensor]) -> list[Tensor | None]:
+        def allocate(*_: Tensor) -> list[Tensor | None]:
             return [
                 like if like is None else torch.empty_strided(like.shape, like.stride(), dtype=like.dtype)
                 for like in outputs
             ]
 
-        allocate._boxed_call = True
-        return allocate
+        return make_boxed_func(allocate)
 
     states = torch.empty(1, NUM_TOKENS, model.config.hidden_size, requires_grad=True)
     tables = tuple(torch.empty(1, NUM_TOKENS, model.config.head_dim, dtype=torch.bfloat16) for _ in range(2))
