@@ -60,7 +60,8 @@ def build_default_trl(setup: Setup, arguments: dict[str, Any]) -> "Trainer":
     from datasets import Dataset
     from trl import SFTConfig, SFTTrainer
 
-    config = SFTConfig(**arguments, dataset_kwargs={"skip_prepare_dataset": True})
+    # With a balancing loss, TRL 1.16 fails on Granite 350M, whose class can have experts. No model here has any.
+    config = SFTConfig(**arguments, router_aux_loss_coef=0.0, dataset_kwargs={"skip_prepare_dataset": True})
     unused = Dataset.from_list([{"input_ids": [0], "labels": [0]}])
     return SFTTrainer(setup.model, config, train_dataset=unused, peft_config=setup.build_adapter())
 
