@@ -88,8 +88,8 @@ class TrainerConfig(BaseConfig):
     """Maximum tokens in a micro-batch, which trades memory for speed without changing the results.
     Examples are packed up to this limit, and gradients accumulate over the micro-batches. A longer example gets one to
     itself, so 1 turns packing off. `auto`: the longest sequence or pair in the first window, and at least 1,024.
-    On GPUs, it grows up to 8,192 if that's estimated to be faster, and the planned peak stays below 70% of the memory,
-    or 90% in a sharded run."""
+    On CPUs, it grows by up to a quarter to hold a conversation's turns. On GPUs, it grows up to 8,192 if that's
+    estimated to be faster, and the planned peak stays below 70% of the memory, or 90% in a sharded run."""
     sequence_parallel_size: int = Field(default=1, ge=1)
     """Split each micro-batch across this many ranks, for long contexts (docs/long-context.md). Must divide
     `cluster.num_workers`. Requires `model.attention=segments`."""

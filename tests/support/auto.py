@@ -9,7 +9,9 @@ from raylm.training.data.workload import choose_micro_batch_tokens
 
 def choose_cpu_layout(config: TrainConfig, table: TokenTable) -> Layout:
     """Returns the layout of a run that has enough memory on CPUs."""
-    return Layout(config.cluster.num_workers, config.training.strategy, choose_micro_batch_tokens(config, table))
+    return Layout(
+        config.cluster.num_workers, config.training.strategy, choose_micro_batch_tokens(config, table, on_gpu=False)
+    )
 
 
 def fill_auto(config: TrainConfig, table: TokenTable, *, scale: float = 1) -> TrainConfig:

@@ -26,6 +26,7 @@ from raylm.training.callbacks import Callback, Run, StepResult
 from raylm.training.data.datasets import PreparedData, prepare_data
 from raylm.training.data.idle_workers import warn_about_idle_workers
 from raylm.training.data.steps import choose_steps, plan_order
+from raylm.training.data.workload import choose_micro_batch_tokens
 from raylm.training.resolve import resolve
 from tests.support.families import LINEAR, build_family
 from tests.support.history import connect
@@ -114,6 +115,19 @@ def test_a_conversation_is_in_one_step_even_if_it_needs_several_micro_batches(
     for row, num_turns in enumerate(NUM_TURNS):
         steps = records["step"][records["row"]["index"] == row]
         assert (len(steps), len(set(steps))) == (num_turns, 1)
+
+
+def test_a_cpu_gets_room_for_the_last_turns_of_the_longest_conversation(
+    configure: Configure, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raylm.training.data.workload.MIN_AUTO_MICRO_BATCH_TOKENS", 1)
+    config = configure("training.micro_batch_tokens=auto")
+    table = prepare(config).table
+    longest = table.lengths.max()
+    assert choose_micro_batch_tokens(config, table, on_gpu=True) == longest
+    assert longest < choose_micro_batch_tokens(config, table, on_gpu=False) <= 1.25 * longest + 1
+    single_turns = table.take(table.lengths == table.example_lengths)
+    assert choose_micro_batch_tokens(config, single_turns, on_gpu=False) == single_turns.lengths.max()
 
 
 @pytest.mark.parametrize(

@@ -10,6 +10,10 @@ from raylm.config.trainer import MIN_AUTO_MICRO_BATCH_TOKENS
 from raylm.data.batching.sampler import BatchOrder
 from raylm.data.tokenization.table import TokenTable
 
+_CPU_TREE_ROOM = 1.25
+"""How much larger than the longest sequence a micro-batch may be, to hold a conversation's turns. Without such room,
+each of its last turns would compute the whole history again."""
+
 
 @dataclass(frozen=True, slots=True)
 class MicroBatchShape:
@@ -94,9 +98,10 @@ class Workload:
         return num_examples * num_sequences * self.find_longest(config)
 
 
-def choose_micro_batch_tokens(config: TrainConfig, table: TokenTable) -> int:
+def choose_micro_batch_tokens(config: TrainConfig, table: TokenTable, *, on_gpu: bool) -> int:
     """Returns `micro_batch_tokens`, or else the smallest automatic size. On GPUs, the planner may raise that."""
     if config.training.micro_batch_tokens != "auto":
         return config.training.micro_batch_tokens
     longest = config.max_seq_len if config.objective.is_online else int(table.lengths.max(initial=0))
-    return max(MIN_AUTO_MICRO_BATCH_TOKENS, longest)
+    largest_tree = 0 if on_gpu else min(int(table.example_lengths.max(initial=0)), round(_CPU_TREE_ROOM * longest))
+    return max(MIN_AUTO_MICRO_BATCH_TOKENS, longest, largest_tree)

@@ -106,7 +106,7 @@ def plan_training(
     else:
         duration = Duration.from_throughput(tokens, tokens_per_second)
     traced = workload.describe_micro_batch(
-        requested.replace_auto(micro_batch_tokens=choose_micro_batch_tokens(requested, workload.table))
+        requested.replace_auto(micro_batch_tokens=choose_micro_batch_tokens(requested, workload.table, on_gpu=on_gpu))
     )
     memory = tuple(_compare_strategies(config, best, workload, traced))
     chosen = next(row for row in memory if row.chosen)

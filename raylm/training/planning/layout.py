@@ -50,7 +50,7 @@ def plan_layout(
     """
     estimate = check_memory(config, data.workload, machines, resumes=resumes)
     if estimate is None:
-        num_tokens = choose_micro_batch_tokens(config, data.table)
+        num_tokens = choose_micro_batch_tokens(config, data.table, on_gpu=machines.use_gpu)
         return Layout(config.cluster.num_workers, config.training.strategy, num_tokens, machines.engine_gpu_share)
     _check_disks(estimate, data, run)
     return replace(estimate.layout, compiles=should_compile(config, estimate, data.workload))

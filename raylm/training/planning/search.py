@@ -206,7 +206,8 @@ class _Search:
 
     def __init__(self, config: TrainConfig, workload: Workload, machines: Machines) -> None:
         self._has_auto_size = config.training.micro_batch_tokens == "auto"
-        self._config = config.replace_auto(micro_batch_tokens=choose_micro_batch_tokens(config, workload.table))
+        smallest = choose_micro_batch_tokens(config, workload.table, on_gpu=machines.use_gpu)
+        self._config = config.replace_auto(micro_batch_tokens=smallest)
         self._workload = workload
         self._machines = machines
         self._model_config = load_model_config(config.model)
