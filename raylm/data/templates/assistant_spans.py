@@ -7,10 +7,16 @@ ends its turn: the text that the template appends when it renders the turn as th
 
 If the next prompt starts with this prompt and turn, both turns share a sequence. Some templates rewrite earlier turns
 (they drop thinking, or end the last turn with another token); then a new sequence starts.
+
+Rendering each turn after its whole history takes quadratic time, so a long conversation is rendered in excerpts: a few
+turns at a time, right after its opening prompt. That's only right if skipped turns don't change later ones. So excerpts
+overlap by a turn, on which they must agree, and the last turn's real prompt must start with their joined text. If not,
+or if the template rewrites a turn, each turn gets its whole history.
 """
 
 import contextlib
 import re
+from bisect import bisect_left
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
@@ -20,6 +26,10 @@ from raylm.data.problems import RowProblem
 from raylm.data.schema import Message, Tool
 from raylm.data.templates.jinja import JinjaRenderer
 
+_EXCERPT_TURNS = 4
+"""Assistant turns that each excerpt adds."""
+_FEW_TURNS = 12
+"""Excerpts save no time up to this many assistant turns."""
 _MARK = "Vx5mark5xV"
 _OTHER = "\ue000"
 """Content of an assistant turn that shares no prefix with real ones."""
@@ -49,6 +59,11 @@ class AssistantSpans:
 
     text: str
     spans: list[tuple[int, int, int]] = field(default_factory=list)
+
+    def get_turn(self, index: int) -> str:
+        """Returns the text of one span."""
+        start, end, _ = self.spans[index]
+        return self.text[start:end]
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,7 +97,7 @@ class AssistantTurnRenderer:
     def render_sequences(
         self, messages: Sequence[Message], tools: Sequence[Tool] | None, options: Mapping[str, Any]
     ) -> list[AssistantSpans]:
-        """Returns the sequences of a conversation. Renders it two to four times per assistant turn.
+        """Returns the sequences of a conversation.
 
         An opening assistant turn, such as a greeting, has no prompt, so it's only context for the later turns. So
         are the turns before the first trained one.
@@ -90,8 +105,51 @@ class AssistantTurnRenderer:
         replies = [position for position, message in enumerate(messages) if message["role"] == "assistant" and position]
         while len(replies) > 1 and messages[replies[0]].get("train") is False:
             del replies[0]
+        if len(replies) > _FEW_TURNS and (sequence := self._render_in_excerpts(messages, replies, tools, options)):
+            return [sequence]
+        return self._render_replies(messages, replies, tools, options)
+
+    def _render_in_excerpts(
+        self, messages: Sequence[Message], replies: list[int], tools: Sequence[Tool] | None, options: Mapping[str, Any]
+    ) -> AssistantSpans | None:
+        """Returns a conversation's only sequence in linear time, or None if excerpts can't be trusted with it."""
+        opening = messages[: replies[0]]
+
+        def render_excerpt(positions: list[int], first_kept: int = len(opening)) -> AssistantSpans | None:
+            """Returns the sequence that these turns share, skipping the messages from the opening to `first_kept`."""
+            num_skipped = first_kept - len(opening)
+            shifted = [position - num_skipped for position in positions]
+            with contextlib.suppress(RowProblem):
+                sequences = self._render_replies([*opening, *messages[first_kept:]], shifted, tools, options)
+                if sequences and len(sequences[0].spans) == len(positions):
+                    return sequences[0]
+            return None
+
+        *earlier, last = replies
+        joined = render_excerpt(earlier[:2])
+        if joined is None:
+            return None
+        for overlap in range(1, len(earlier) - 1, _EXCERPT_TURNS):
+            positions = earlier[overlap : overlap + 1 + _EXCERPT_TURNS]
+            excerpt = render_excerpt(positions, first_kept=earlier[overlap - 1])
+            if excerpt is None or excerpt.get_turn(0) != joined.get_turn(-1):
+                return None
+            overlap_end = excerpt.spans[0][1]
+            offset = len(joined.text) - overlap_end
+            joined.text += excerpt.text[overlap_end:]
+            for (start, end, _), position in zip(excerpt.spans[1:], positions[1:], strict=True):
+                joined.spans.append((start + offset, end + offset, position))
+        whole = render_excerpt([last])
+        if whole is None or not whole.text[: whole.spans[0][0]].startswith(joined.text):
+            return None
+        return AssistantSpans(whole.text, joined.spans + whole.spans)
+
+    def _render_replies(
+        self, messages: Sequence[Message], replies: list[int], tools: Sequence[Tool] | None, options: Mapping[str, Any]
+    ) -> list[AssistantSpans]:
+        """Returns the sequences for the assistant turns at these positions. Runs the template two to five times for
+        each, with all earlier messages."""
         sequences: list[AssistantSpans] = []
-        trailing_text = ""
         for position in replies:
             try:
                 prompt = self._render(messages[:position], tools, options, add_generation_prompt=True)
@@ -105,8 +163,8 @@ class AssistantTurnRenderer:
                 sequences.append(AssistantSpans(""))
             sequences[-1].text = prompt + turn_text
             sequences[-1].spans.append((len(prompt), len(prompt) + len(turn_text), position))
-        if sequences and messages[-1]["role"] == "assistant":
-            sequences[-1].text += trailing_text
+            if position == len(messages) - 1:
+                sequences[-1].text += trailing_text
         return sequences
 
     @cached_property
@@ -281,8 +339,7 @@ class AssistantTurnRenderer:
 
 def measure_common_prefix(first: str, second: str) -> int:
     """Returns the length of the common prefix of two texts."""
-    pairs = enumerate(zip(first, second, strict=False))
-    return next((index for index, (left, right) in pairs if left != right), min(len(first), len(second)))
+    return bisect_left(range(len(first)), True, key=lambda index: not second.startswith(first[: index + 1]))
 
 
 def _close_tag(turn: Message, tag: str, text: str) -> str:

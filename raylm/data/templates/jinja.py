@@ -13,6 +13,8 @@ from raylm.models.template_defaults import remove_default_system
 UNSUPPORTED = "Choose another template (`raylm data templates` lists the presets)."
 """Advice for a conversation that a template does not support."""
 
+_AttributeCheck = Callable[[object, str, object], bool]
+
 
 class JinjaRenderer:
     """A compiled chat template. It is faster than `apply_chat_template`, which compiles the template at each call."""
@@ -123,7 +125,22 @@ def _compile(source: str) -> Any:
 
     template = _compile_jinja_template(source)
     template.environment.filters["tojson"] = partial(dump_json, dumps=template.environment.filters["tojson"])
+    template.environment.is_safe_attribute = _cache_by_type(template.environment.is_safe_attribute)
     return template
+
+
+def _cache_by_type(is_safe: _AttributeCheck) -> _AttributeCheck:
+    """Caches the sandbox's attribute check, which would take half of the rendering time. Its answer depends only on
+    the object's type and the attribute's name."""
+    answers: dict[tuple[type, str], bool] = {}
+
+    def check(owner: object, name: str, value: object) -> bool:
+        key = (type(owner), name)
+        if key not in answers:
+            answers[key] = is_safe(owner, name, value)
+        return answers[key]
+
+    return check
 
 
 @lru_cache
