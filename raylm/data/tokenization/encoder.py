@@ -1,9 +1,11 @@
 """Encodes rendered rows as token ids and loss masks, batching calls to the tokenizer.
 
-The complete rendering is encoded as one text, as a server does: encoding it in fragments would give other ids if a
-token spans two fragments. Whether a token carries loss depends on its position in the text. For byte-level tokenizers,
-positions are computed from the ids, for a whole batch at once. Other tokenizers have to return offsets, which halves
-the speed.
+The ids are those of the complete rendering, as on a server: encoding its segments one by one would give other ids if a
+token spans two of them. But no token spans the end of a turn, so with byte-level tokenizers, turns that repeat in a
+batch are encoded only once. If a template rewrites earlier turns, most of a long chat's text is such repeats.
+
+Whether a token carries loss depends on its position in the text. For byte-level tokenizers, positions are computed from
+the ids, for a whole batch at once. Other tokenizers have to return offsets, which halves the speed.
 
 A token carries loss if all of its text belongs to a completion (an assistant turn) or its end token. A token that spans
 the start of a completion carries none, unless only white space comes before the completion: after "A: ", "four" begins
@@ -129,19 +131,33 @@ class Encoder:
     def _encode_with_byte_lengths(self, rows: Sequence[Sequence[Segment]]) -> list[TokenSequence]:
         assert self._token_bytes is not None
         texts = ["".join([segment.text for segment in row]) for row in rows]
-        id_lists = [encoding.ids for encoding in self._backend.encode_batch_fast(texts, add_special_tokens=False)]
-        boundaries = np.cumsum([0, *map(len, id_lists)])
-        ids = np.fromiter(chain.from_iterable(id_lists), np.int32, int(boundaries[-1]))
+        segments = [segment for row in rows for segment in row]
+        id_arrays = self._encode_texts(texts, next((segment.text for segment in segments if segment.turn >= 0), ""))
+        boundaries = np.cumsum([0, *map(len, id_arrays)])
+        ids = np.concatenate(id_arrays)
         offsets = np.concatenate([[0], np.cumsum(self._token_bytes[ids])])
         if not np.array_equal(np.diff(offsets[boundaries]), [_count_bytes(text) for text in texts]):
             return self._encode_with_offsets(rows)  # a control token has removed the spaces next to it
-        segments = [segment for row in rows for segment in row]
         mask, joined = self._compute_loss_mask(ids, offsets[:-1], offsets[1:], segments, _count_bytes)
         mask[boundaries[:-1][np.diff(boundaries) > 0]] = False
         sequences = [TokenSequence(ids[start:end], mask[start:end]) for start, end in pairwise(boundaries.tolist())]
         for position in np.searchsorted(boundaries, np.flatnonzero(joined), side="right") - 1:
             sequences[position].is_joined = True
         return sequences
+
+    def _encode_texts(self, texts: Sequence[str], reply: str) -> list[np.ndarray]:
+        """Returns each text's ids from a byte-level tokenizer, and encodes the turns that texts share only once.
+
+        Args:
+            reply: Any assistant turn, which shows the token that ends turns.
+        """
+        end_token = reply[reply.rfind("<") :]
+        can_cut = end_token in self._separators
+        split_texts = [_split_after(text, end_token) if can_cut else [text] for text in texts]
+        distinct = list(dict.fromkeys(chain.from_iterable(split_texts)))
+        encodings = self._backend.encode_batch_fast(distinct, add_special_tokens=False)
+        ids = {part: np.array(encoding.ids, np.int32) for part, encoding in zip(distinct, encodings, strict=True)}
+        return [np.concatenate([ids[part] for part in parts]) for parts in split_texts]
 
     def _encode_with_offsets(self, rows: Sequence[Sequence[Segment]]) -> list[TokenSequence]:
         texts = ["".join([segment.text for segment in row]) for row in rows]
@@ -230,6 +246,19 @@ class Encoder:
         return self._build_sequence(ids, offsets, row)
 
     @cached_property
+    def _separators(self) -> set[str]:
+        """The added tokens like <|im_end|> after which the tokenizer itself always cuts a text, so a cut changes no id.
+
+        There are none if another added token could overlap them.
+        """
+        tokens = self._backend.get_added_tokens_decoder().values()
+        can_overlap = any("<" in token.content[1:] or ">" in token.content[:-1] for token in tokens)
+        if can_overlap or self._backend.encode_special_tokens:
+            return set()
+        exact = [token.content for token in tokens if not (token.normalized or token.rstrip or token.single_word)]
+        return {name for name in exact if name.startswith("<") and name.endswith(">")}
+
+    @cached_property
     def _unprocessed(self) -> "Tokenizer":
         """A copy of the tokenizer without its post-processor.
 
@@ -257,6 +286,11 @@ class Encoder:
             after = r"\s*" if token is not None and token.rstrip else ""
             parts.append(f"{before}({re.escape(name)}){after}")
         return re.compile("|".join(parts) or r"(?!)")
+
+
+def _split_after(text: str, separator: str) -> list[str]:
+    *ended, rest = text.split(separator)
+    return [*(part + separator for part in ended), rest]
 
 
 def _count_bytes(text: str) -> int:

@@ -5,11 +5,13 @@ import os
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from tokenizers import AddedToken
 
 from raylm.config.data import DataConfig, SourceConfig
 from raylm.data.detection.resolve import SourceFile
@@ -75,6 +77,36 @@ def test_counting_bytes_gives_what_offsets_give(tokenizer: Any, pieces: list[lis
         text = "".join(segment.text for segment in row)
         if text.isascii():  # within a character of several bytes, offsets cannot tell tokens apart
             assert fast.loss_mask.tolist() == slow.loss_mask.tolist()
+
+
+def test_turns_that_sequences_share_are_encoded_once(tokenizer: Any) -> None:
+    history = "hello<|im_end|>yes<|im_end|>"
+    rows = [[Segment(history * count, False), Segment("the answer<|im_end|>", True, turn=1)] for count in (1, 2, 3)]
+    encoder = Encoder(tokenizer)
+    encoder._backend = backend = Mock(wraps=encoder._backend, encode_special_tokens=False)
+    encoder.encode(rows)
+    (texts,) = backend.encode_batch_fast.call_args.args
+    assert "".join(texts) == history + "the answer<|im_end|>"
+
+
+@pytest.mark.parametrize(
+    ("options", "other_token"),
+    [
+        ({}, "<b>"),
+        ({"lstrip": True}, "<b>"),
+        ({"rstrip": True}, "<b>"),
+        ({"single_word": True}, "<b>"),
+        ({}, "<end>\n"),
+        ({}, "o<e"),
+    ],
+)
+def test_cutting_after_turns_changes_no_id(tokenizer: Any, options: dict[str, bool], other_token: str) -> None:
+    other = copy.deepcopy(tokenizer)
+    other.add_tokens([AddedToken("<end>", normalized=False, **options), AddedToken(other_token, normalized=False)])
+    prompts = ["hello<end>\nwho", "yes <end> who", "yes.<end>who", "<end><end>"]
+    for prompt in prompts:  # separately, since a stripped space sends its whole batch to the slow path
+        (row,) = _encoded(other, [Segment(prompt, False), Segment(" yes.<end>", True, turn=1)])
+        assert row.input_ids.tolist() == other.encode(f"{prompt} yes.<end>", add_special_tokens=False)
 
 
 def _like_gpt_neox() -> Any:
