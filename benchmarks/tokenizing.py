@@ -1,6 +1,6 @@
 """Compares the speed of raylm's tokenizing with the tokenizer alone and with `datasets.map`.
 
-    python benchmarks/tokenizing.py [--tokenizer FOLDER] [--rows 120000] [--rounds 3]
+    python benchmarks/tokenizing.py [--tokenizer FOLDER] [--rows 120000] [--turns 1] [--rounds 3]
 
 All three tokenize the same conversations with the same ChatML template and byte-level tokenizer:
 - `encode_batch_fast` on rendered texts, the upper limit, because it does no parsing, rendering or masks
@@ -25,7 +25,7 @@ import time
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
-from itertools import cycle, islice
+from itertools import chain, cycle, islice
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -120,7 +120,8 @@ def load_chats() -> list[Chat]:
     words = text.split()
     questions = [" ".join(words[(n * k) % len(words)] for k in range(40 + n % 60)) for n in range(8000)]
     answers = [" ".join(words[: 5 + n % 9] * (4 + n % 16)) for n in range(8000)]
-    return list(map(make_chat, questions, answers))
+    # The numbers make each turn unique, because raylm would encode a repeated one only once.
+    return [make_chat(f"{n} {questions[n]}", f"{n} {answers[n]}") for n in range(8000)]
 
 
 def load_tokenizer(chats: Sequence[Chat], folder: str | None = None) -> "PreTrainedTokenizerBase":
@@ -212,9 +213,11 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--tokenizer")
     parser.add_argument("--rows", type=int, default=120_000)
+    parser.add_argument("--turns", type=int, default=1, help="assistant turns in each conversation")
     parser.add_argument("--rounds", type=int, default=NUM_ROUNDS)
     options = parser.parse_args()
-    chats = list(islice(cycle(load_chats()), options.rows))
+    exchanges = cycle(load_chats())
+    chats = [list(chain.from_iterable(islice(exchanges, options.turns))) for _ in range(options.rows)]
     tokenizer = load_tokenizer(chats, options.tokenizer)
     first_pass_rates: list[float] = []
     with tempfile.TemporaryDirectory() as scratch:
