@@ -19,6 +19,8 @@ from raylm.data.tokenization.encoder import PIECE_CHARS, Encoder
 from raylm.data.tokenization.row_renderer import RowRenderer
 
 _FEW_MESSAGES = 64
+_MAX_TOKEN_CHARS = 8
+"""Few texts average more characters per token. It only decides what to try first."""
 _MARGIN_TOKENS = 4
 """Tokens can merge where two texts meet."""
 
@@ -50,7 +52,7 @@ class RowShortener:
 
     def clip(self, segments: list[Segment]) -> list[Segment]:
         """Empties the segments well past `max_seq_len`. Sequences with images stay whole."""
-        size = max(PIECE_CHARS, 8 * self.max_seq_len)
+        size = max(PIECE_CHARS, _MAX_TOKEN_CHARS * self.max_seq_len)
         while 2 * size < count_chars(segments) and not any(segment.image for segment in segments):
             if len(self.encoder.encode_slice(segments, 0, size).input_ids) > self.max_seq_len:
                 return list(slice_segments(segments, 0, 2 * size))
@@ -81,6 +83,9 @@ class RowShortener:
         replies = [position for position, role in enumerate(roles) if role == "assistant" and position]
         # A prompt within a tool loop can be longer than later ones, because templates drop old thinking.
         ends = [end for end in replies if roles[end - 1] == "user" or end > last_user]
+        may_fit = len(str(messages)) < _MAX_TOKEN_CHARS * self.max_seq_len
+        if ends and may_fit and not self._is_too_long(conversation, messages[: ends[-1]]):
+            return messages  # the search would encode most of the chat at each step
         index = bisect_left(ends, True, key=lambda end: self._is_too_long(conversation, messages[:end]))
         if index == len(ends):
             return messages

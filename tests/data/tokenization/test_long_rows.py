@@ -89,6 +89,11 @@ def test_dropped_turns_are_rendered_only_a_few_times(tokenizer: Any, truncation:
     assert columns["dropped_tokens"][0] == pytest.approx(1000 * len(tokenizer.encode(message)), rel=0.15)
 
 
+def test_a_long_chat_that_fits_is_encoded_only_twice(tokenizer: Any, work: Work) -> None:
+    assert tokenize(rows_of(tokenizer, max_seq_len=4096), chat(*["yes"] * 100))["reason"] == [""]
+    assert len(work.text_lengths) == 2
+
+
 @pytest.mark.parametrize("truncation", TRUNCATIONS)
 def test_a_huge_row_is_tokenized_only_at_its_start(tokenizer: Any, truncation: str, work: Work) -> None:
     rows = rows_of(tokenizer, truncation=truncation)
