@@ -1,7 +1,7 @@
 """Loads run metrics as arrays and builds their charts."""
 
 import re
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -12,7 +12,7 @@ import pyarrow.json
 from raylm.config.metrics import REWARD_SOURCE_METRIC
 from raylm.reports.pages.charts import ChartLine, thin_line
 from raylm.runs.metrics import METRIC_NAMES, METRICS_FILE, read_metrics
-from raylm.stored.reader import upgrade
+from raylm.stored.reader import list_changed_keys, upgrade
 
 _PANELS = {
     "reward": r"(train|eval)/reward",
@@ -68,13 +68,18 @@ class Panel:
     curves: list[Curve]
 
 
-def read_series(run_dir: Path) -> dict[str, Series]:
-    """Returns each metric of metrics.jsonl. Skips damaged lines, and values that are not numbers."""
-    table = _read_table(run_dir)
+def read_series(run_dir: Path, names: Collection[str] = ()) -> dict[str, Series]:
+    """Returns each metric of metrics.jsonl. Skips damaged lines, and values that are not numbers.
+
+    Args:
+        names: Reads only these metrics, which is faster. They may include `step`, which every line has.
+    """
+    table = _read_table(run_dir, names)
     series = {}
     for name, column in upgrade("metrics", dict(zip(table.column_names, table.columns, strict=True))).items():
         is_number = pa.types.is_integer(column.type) or pa.types.is_floating(column.type)
-        if is_number and name not in ("step", "time"):
+        is_wanted = name in names if names else name not in ("step", "time")
+        if is_number and is_wanted and column.null_count < len(column):
             values = column.drop_null().to_numpy().astype(np.float64)
             series[name] = Series(table["step"].filter(column.is_valid()).to_numpy(), values)
     return series
@@ -112,13 +117,17 @@ def build_panels(
     return panels
 
 
-def _read_table(run_dir: Path) -> pa.Table:
+def _read_table(run_dir: Path, wanted: Collection[str]) -> pa.Table:
     """Returns a row for each line. Arrow's parser is several times as fast as `read_metrics`, which matters for a page
     that follows a long run. But it refuses a file with a damaged line, or with a callback's values of mixed types."""
+    options = None
+    if wanted:
+        types = dict.fromkeys((*wanted, *list_changed_keys("metrics")), pa.float64()) | {"step": pa.int64()}
+        options = pyarrow.json.ParseOptions(explicit_schema=pa.schema(types), unexpected_field_behavior="ignore")
     try:
         content = (run_dir / METRICS_FILE).read_bytes()
         size = content.rfind(b"\n") + 1  # the run may be writing the last line
-        return pyarrow.json.read_json(pa.BufferReader(memoryview(content)[:size]))
+        return pyarrow.json.read_json(pa.BufferReader(memoryview(content)[:size]), parse_options=options)
     except (FileNotFoundError, pa.ArrowInvalid):
         lines = read_metrics(run_dir)
     numbers = [{name: float(value) for name, value in line.items() if type(value) in (int, float)} for line in lines]

@@ -71,6 +71,13 @@ SORT_KEYS = tuple(field.name for field in fields(RunSummary))
 # With these column widths, lines have at most 110 characters for usual names.
 _MAX_DATA_WIDTH = 16
 _MAX_MODEL_WIDTH = 21
+_RESULTS = ("reward", "accuracy", "loss")
+"""A run's result is the first of these that it has."""
+_SUMMARY_METRICS = (
+    "step",
+    "train/tokens_per_second",
+    *(f"{part}/{name}" for part in ("train", "eval") for name in _RESULTS),
+)
 _HYPERPARAMETERS = (
     "training.method",
     "objective.name",
@@ -225,14 +232,14 @@ def summarize_run(run: AnyPath, folder: AnyPath) -> RunSummary:
         RunDirError: The run's settings can't be read.
     """
     with open_existing_run(run, [METRICS_FILE, EVENTS_FILE, FAILURE_FILE, ALIVE_FILE]) as local:
-        series = read_series(local.path)
+        series = read_series(local.path, _SUMMARY_METRICS)
         events = read_events(local.path)
         state = find_state(local.path, events)
     metrics = select_latest(cut_at_export(series, run, state))
     config = _read_settings(run)
     names = [_name_dataset(source.path) for source in config.data.train]
     result = ""
-    for name in ("reward", "accuracy", "loss"):
+    for name in _RESULTS:
         for prefix, key in (("validation ", f"eval/{name}"), ("", f"train/{name}")):
             if not result and key in metrics:
                 result = f"{prefix}{name} {metrics[key]:.4g}"

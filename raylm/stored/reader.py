@@ -83,6 +83,11 @@ def update_names(kind: str, tree: Any) -> list[str]:
     return dropped
 
 
+def list_changed_keys(kind: str) -> list[str]:
+    """Returns the keys that `upgrade` looks for, which a reader must keep if it skips others."""
+    return [change.key for change in CHANGES if change.kind == kind]
+
+
 def check_format(tree: Tree, run: AnyPath) -> None:
     """Raises FormatError unless this release can read an attempt, checkpoint or trial of this run."""
     number = tree.get("format", 0)

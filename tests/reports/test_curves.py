@@ -9,6 +9,8 @@ import pytest
 
 from raylm.reports.curves import Series, build_panels, read_series
 from raylm.runs.metrics import read_metrics
+from raylm.stored import reader
+from raylm.stored.edits import Renamed
 from tests.support.history import write_metrics
 
 ONE_POINT = Series(np.array([1]), np.array([1.0]))
@@ -27,6 +29,21 @@ def test_series_have_the_values_of_the_lines(tmp_path: Path) -> None:
     for name, metric in series.items():
         assert metric.steps.tolist() == [line["step"] for line in lines if name in line]
         np.testing.assert_array_equal(metric.values, [line[name] for line in lines if name in line])
+
+
+@pytest.mark.parametrize("damage", ["", '{"step": 1\n'])
+def test_only_the_named_metrics_are_read(damage: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(reader, "CHANGES", [Renamed("metrics", "old", "new")])
+    (tmp_path / "metrics.jsonl").write_text(damage)
+    write_metrics(tmp_path, 1, {"train/loss": 2, "old": 0.5, "other": 1})
+    write_metrics(tmp_path, 2, {"train/loss": math.inf})
+    write_metrics(tmp_path, 3, {"other": 1})
+    series = read_series(tmp_path, ["step", "train/loss", "eval/loss", "new"])
+    assert {name: (metric.steps.tolist(), metric.values.tolist()) for name, metric in series.items()} == {
+        "step": ([1, 2, 3], [1, 2, 3]),
+        "train/loss": ([1, 2], [2, math.inf]),
+        "new": ([1], [0.5]),
+    }
 
 
 def test_missing_and_damaged_files(tmp_path: Path) -> None:
