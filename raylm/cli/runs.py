@@ -15,6 +15,7 @@ from raylm.runs.best import follow_best
 from raylm.storage.paths import parse_as_given, parse_path
 from raylm.utils.display import shorten_paths
 from raylm.utils.formatting import format_percent, quote_argument
+from raylm.utils.garbage import skip_collection_at_exit
 
 
 def add(commands: Commands) -> None:
@@ -129,6 +130,7 @@ def _parse_gguf_settings(file: str, settings: list[str]) -> dict[str, str]:
 
 
 def _explain(options: Namespace) -> None:
+    skip_collection_at_exit()
     rows = raylm.explain(
         options.run_dir,
         step=options.step,
@@ -173,7 +175,8 @@ def _list_runs(options: Namespace) -> None:
     if options.sort not in SORT_KEYS:
         raise ConfigError("--sort", f"{options.sort} is not a --json field.", suggest_name(options.sort, SORT_KEYS))
     summaries = summarize_runs(folder, sort=options.sort)
-    differences = compare_runs([parse_path(summary.run_dir) for summary in summaries])
+    compares = options.json or options.settings
+    differences = compare_runs([parse_path(summary.run_dir) for summary in summaries]) if compares else {}
     if options.json:
         show(json.dumps({"runs": [dataclasses.asdict(run) for run in summaries], "differences": differences}))
         return

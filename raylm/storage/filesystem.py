@@ -192,16 +192,18 @@ def _find_region(bucket: str) -> str:
 def as_os_error() -> Iterator[None]:
     """Converts failures of object storage, Arrow and web servers to OSError, with `describe_io_error` as the message,
     for code that treats them like a disk's. A URL that can't be used at all raises DataError."""
-    import pyarrow as pa
-    from aiohttp import ClientError
-
     try:
         yield
     except StorageError as error:
         if error.__cause__ is None:
             raise DataError(error.where, error.problem, error.remedy) from None
         raise OSError(describe_io_error(error.__cause__)) from None
-    except (OSError, ClientError, pa.ArrowException) as error:
+    except Exception as error:
+        import pyarrow as pa
+        from aiohttp import ClientError  # slow to import, and local files don't need it
+
+        if not isinstance(error, OSError | ClientError | pa.ArrowException):
+            raise
         # fsspec raises FileNotFoundError for every error status, with the response as its cause.
         cause = (isinstance(error, FileNotFoundError) and error.__cause__) or error
         if isinstance(cause, TimeoutError):

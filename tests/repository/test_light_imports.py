@@ -22,6 +22,7 @@ HEAVY = (
     "plotly",
     "wandb",
     "mlflow",
+    "aiohttp",
 )
 
 
@@ -94,10 +95,19 @@ def test_what_settings_and_names_show_is_refused_before_the_heavy_imports(tmp_pa
     taken = "is not empty and not a raylm run directory"
     cases += [([command, str(tmp_path / "taken.yaml")], taken) for command in ("train", "plan")]
     cases += [(["generate", "m", "Who are you?", setting], message) for setting, message in OUTPUTS]
+    for command in ("preview", "stats"):
+        cases.append((["data", command, "m", "data=absent.json"], "absent.json: there is no such file"))
     found = heavy_after([arguments for arguments, _ in cases])
     for (arguments, message), (heavy, said) in zip(cases, found, strict=True):
         assert message in said, arguments
         assert not {"torch", "ray", "transformers", "vllm"} & set(heavy), arguments
+
+
+def test_a_local_dataset_needs_no_web_client(tmp_path: Path) -> None:
+    (tmp_path / "rows.jsonl").write_text('{"text": "a"}\n')
+    [(heavy, _)] = heavy_after([["data", "convert", str(tmp_path / "rows.jsonl"), str(tmp_path / "out.jsonl")]])
+    assert (tmp_path / "out.jsonl").is_file()
+    assert heavy == ["numpy", "pyarrow"]
 
 
 def test_the_package_itself_is_light() -> None:

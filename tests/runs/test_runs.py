@@ -4,8 +4,10 @@ from pathlib import Path
 
 import pytest
 
+from raylm.cli import main
 from raylm.config.load import dump_yaml
 from raylm.errors import RunDirError
+from raylm.reports import listing
 from raylm.reports.listing import compare_runs, format_differences, format_runs_table, summarize_runs
 from raylm.runs.events import (
     Phase,
@@ -81,6 +83,18 @@ def test_differences_are_listed_with_the_runs_that_have_each_value(tmp_path: Pat
         "  x.json  a, b",
         "  y.json  c",
     ]
+
+
+def test_settings_are_only_compared_when_they_are_shown(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name in ("a", "b"):
+        write_run(tmp_path / name, objective="sft", data=[f"{name}.json"], metrics='"eval/loss": 1')
+    for option in ("--settings", "--json"):
+        assert main(["runs", str(tmp_path), option]) == 0
+        assert "data.train.0.path" in capsys.readouterr().out
+    monkeypatch.setattr(listing, "compare_runs", None)
+    assert main(["runs", str(tmp_path)]) == 0
 
 
 def test_folders_without_runs_are_refused(tmp_path: Path) -> None:

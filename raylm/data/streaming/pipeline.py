@@ -10,7 +10,6 @@ The stages are functions rather than actors. Ray reruns a function whose node is
 keeps the tokenizer. So an execution starts quickly, and each window can have its own.
 """
 
-import gc
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
@@ -26,6 +25,7 @@ from raylm.data.streaming.piece_tokenizer import PieceTokenizer, PieceTokens
 from raylm.data.streaming.pieces import PieceContent, group_reads
 from raylm.data.streaming.windows import PieceSlice
 from raylm.utils.environment import set_default_variables
+from raylm.utils.garbage import pause_collection
 
 if TYPE_CHECKING:
     from ray import ObjectRef
@@ -98,9 +98,8 @@ def _collect_pieces(blocks: Iterable[pa.Table], slices: Sequence[PieceSlice]) ->
 @contextmanager
 def tokenizing_in_task() -> Iterator[None]:
     """Sets up a Ray task's process for tokenizing, until the block ends."""
-    gc.disable()  # garbage collection would take a fifth of the time
-    try:
-        with set_default_variables({"TOKENIZERS_PARALLELISM": "false"}):  # or each task would use all cores
-            yield
-    finally:
-        gc.enable()
+    with (
+        pause_collection(),  # it would take a fifth of the time
+        set_default_variables({"TOKENIZERS_PARALLELISM": "false"}),  # or each task would use all cores
+    ):
+        yield

@@ -12,8 +12,6 @@ import logging
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from torch import Tensor
-
 from raylm.config.shared import ModelConfig
 from raylm.config.train import TrainConfig
 from raylm.data.dataset import FileDataset
@@ -33,12 +31,10 @@ from raylm.models.files.download import fetch_model
 from raylm.models.files.folder import resolve_model_folder
 from raylm.models.files.generation_config import read_declared_end_ids
 from raylm.models.files.weight_sample import read_matrix_rows
-from raylm.models.load import build_meta_model, load_model_config
-from raylm.models.prepare import prepare_model
-from raylm.models.structure import unwrap_model
 from raylm.storage.filesystem import get_scheme
 
 if TYPE_CHECKING:
+    from torch import Tensor
     from transformers import PretrainedConfig, PreTrainedTokenizerBase
 
 logger = logging.getLogger(__name__)
@@ -125,6 +121,8 @@ def _find_unlearned_ends(config: TrainConfig, dataset: FileDataset) -> list[int]
         token_ids = _select_ends_in_data(token_ids, dataset)
     if not token_ids:
         return []
+    from raylm.models.load import load_model_config
+
     model_config = load_model_config(config.model)
     token_ids = [token for token in token_ids if token < model_config.get_text_config().vocab_size]
     if not token_ids:
@@ -220,7 +218,7 @@ def _select_ends_in_data(end_ids: list[int], dataset: FileDataset) -> list[int]:
     return [token_id for token_id in end_ids if token_id in used_ids]
 
 
-def _has_copy(embeddings: Tensor, index: int) -> bool:
+def _has_copy(embeddings: "Tensor", index: int) -> bool:
     """Returns whether row `index` of the embeddings, (tokens, hidden_size), has a near duplicate."""
     distances = (embeddings - embeddings[index]).norm(dim=1)
     limit = _MAX_DISTANCE * embeddings[index].norm() + 1e-6  # weight decay has made some unused embeddings zero
@@ -229,6 +227,10 @@ def _has_copy(embeddings: Tensor, index: int) -> bool:
 
 def _select_frozen_tokens(config: TrainConfig, model_config: "PretrainedConfig", token_ids: list[int]) -> list[int]:
     """Returns the tokens whose output embeddings the run does not train."""
+    from raylm.models.load import build_meta_model
+    from raylm.models.prepare import prepare_model
+    from raylm.models.structure import unwrap_model
+
     head = unwrap_model(prepare_model(build_meta_model(config.model, model_config), config)).get_output_embeddings()
     layer = getattr(head, "token_adapter", head)
     if hasattr(layer, "token_indices"):  # PEFT's trainable tokens

@@ -14,6 +14,7 @@ from raylm.config.base import Mark
 from raylm.config.names import read_marked
 from raylm.config.train import TrainConfig
 from raylm.utils.cores import count_cores
+from raylm.utils.garbage import pause_collection, triton_reports_leaks
 
 
 @contextmanager
@@ -44,22 +45,16 @@ def import_model_code(config: TrainConfig, *, owns_process: bool) -> None:
     if not owns_process or name in sys.modules:
         import_module(name)
         return
-    gc.disable()
-    try:
+    with pause_collection():
         import_module(name)
         gc.freeze()
-        atexit.register(_unfreeze_if_needed, config)
-    finally:
-        gc.enable()
+    atexit.register(_unfreeze_if_needed, config)
 
 
 def _unfreeze_if_needed(config: TrainConfig) -> None:
     """Lets Python free the frozen objects at exit, but only if needed, because it takes seconds.
 
-    Files that the user's code leaves open are only flushed when they're freed. And after 3.7, Triton reports its
-    remaining objects as leaks (triton-lang/triton#10283).
+    Files that the user's code leaves open are only flushed when they're freed.
     """
-    triton = sys.modules.get("triton")
-    reports_leaks = triton is not None and not triton.__version__.startswith("3.7.")
-    if reports_leaks or read_marked(config, Mark.CODE):
+    if triton_reports_leaks() or read_marked(config, Mark.CODE):
         gc.unfreeze()
