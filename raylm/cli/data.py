@@ -15,7 +15,7 @@ from raylm.cluster.ray_jobs import check_outlasts_job
 from raylm.errors import ConfigError, join_names
 from raylm.storage.urls import to_local_path
 from raylm.utils.formatting import format_count, split_sentences
-from raylm.utils.garbage import skip_collection_at_exit
+from raylm.utils.garbage import freeze_imports
 from raylm.utils.silence import log_when_silent
 
 if TYPE_CHECKING:
@@ -59,12 +59,12 @@ def add(commands: Commands) -> None:
         add_settings(command, "raylm.config.train:TrainConfig", raylm.train, first=first)
 
 
+@freeze_imports("torch")
 def _open_data(options: Namespace) -> "tuple[TrainConfig, FileDataset]":
     from raylm.config.load import DATA_FILE, is_yaml_file, load_config
     from raylm.config.train import TrainConfig
     from raylm.training.resolve import resolve_data
 
-    skip_collection_at_exit()
     first = options.config
     overrides = options.overrides
     has_model = any(override.startswith(("model=", "model.path=")) for override in overrides)

@@ -15,7 +15,7 @@ from raylm.runs.best import follow_best
 from raylm.storage.paths import parse_as_given, parse_path
 from raylm.utils.display import shorten_paths
 from raylm.utils.formatting import format_percent, quote_argument
-from raylm.utils.garbage import skip_collection_at_exit
+from raylm.utils.garbage import freeze_imports
 
 
 def add(commands: Commands) -> None:
@@ -129,8 +129,8 @@ def _parse_gguf_settings(file: str, settings: list[str]) -> dict[str, str]:
     return {"type": settings[-1].removeprefix("type=")} if settings else {}
 
 
+@freeze_imports("torch")
 def _explain(options: Namespace) -> None:
-    skip_collection_at_exit()
     rows = raylm.explain(
         options.run_dir,
         step=options.step,

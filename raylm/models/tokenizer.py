@@ -10,7 +10,6 @@ from raylm.models.files.download import fetch_model
 from raylm.models.files.folder import read_config_json
 from raylm.models.remote_code import USE_BUILT_IN, explain_code_failure, needs_own_code
 from raylm.models.tokenizer_repair import repair_tokenizer
-from raylm.utils.garbage import pause_collection
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase, PreTrainedTokenizerFast, ProcessorMixin
@@ -29,8 +28,7 @@ def load_tokenizer(
     Raises:
         ModelError: It cannot be loaded, loses spaces, or is not a fast tokenizer, which is needed for token offsets.
     """
-    with pause_collection():  # this imports PyTorch too, but nothing else knows which class a model needs
-        from transformers import AutoTokenizer
+    from transformers import AutoTokenizer
 
     local = fetch_model(folder, revision, weights=False)
     runs_own_code = trust_remote_code and needs_own_code(local)

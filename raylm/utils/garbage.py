@@ -1,7 +1,7 @@
 """Skips garbage collections that would find nothing.
 
-PyTorch and Transformers create hundreds of thousands of objects that live as long as the process. Python walks
-through them many times while they're imported, and again at exit.
+The objects of PyTorch and Transformers live as long as the process. Python would walk through them many times while
+they're imported, and take a second or more to free them at exit.
 """
 
 import atexit
@@ -13,29 +13,36 @@ from contextlib import contextmanager
 
 @contextmanager
 def pause_collection() -> Iterator[None]:
-    """Turns the garbage collector off for the block. If the caller had turned it off, it stays off."""
-    was_enabled = gc.isenabled()
+    """Turns the garbage collector off for the block."""
     gc.disable()
     try:
         yield
     finally:
-        if was_enabled:
-            gc.enable()
+        gc.enable()
 
 
-def skip_collection_at_exit() -> None:
-    """Lets the process end without freeing its objects. Only for commands that run none of the user's code, since a
-    file that's left open may only be flushed when it's freed."""
-    atexit.register(_freeze_if_quiet)
+@contextmanager
+def freeze_imports(module: str, *, runs_user_code: bool = False) -> Iterator[None]:
+    """Exempts everything that exists at the end of the block from garbage collection. Use it only in raylm's own
+    processes, and not around work that piles up garbage.
 
-
-def triton_reports_leaks() -> bool:
-    """Returns whether Triton would report its objects as leaks unless they're freed at exit, as it does after 3.7
-    (triton-lang/triton#10283)."""
-    triton = sys.modules.get("triton")
-    return triton is not None and not triton.__version__.startswith("3.7.")
-
-
-def _freeze_if_quiet() -> None:
-    if not triton_reports_leaks():
+    Args:
+        module: The heavy module that the block imports. If it's already imported, nothing changes.
+        runs_user_code: Frees the objects at exit after all. Files that the user's code leaves open are only flushed
+            when they're freed.
+    """
+    if module in sys.modules:
+        yield
+        return
+    with pause_collection():
+        yield
         gc.freeze()
+    atexit.register(_unfreeze_if_needed, runs_user_code)
+
+
+def _unfreeze_if_needed(runs_user_code: bool) -> None:
+    """After 3.7, Triton reports its remaining objects as leaks (triton-lang/triton#10283)."""
+    triton = sys.modules.get("triton")
+    reports_leaks = triton is not None and not triton.__version__.startswith("3.7.")
+    if reports_leaks or runs_user_code:
+        gc.unfreeze()

@@ -4,28 +4,28 @@ import sys
 
 import pytest
 
-from raylm.utils.garbage import pause_collection
+from raylm.utils.garbage import freeze_imports
 
 
-def test_a_pause_restores_the_collector_as_it_was() -> None:
-    with pytest.raises(ImportError), pause_collection():
-        with pause_collection():
-            pass
-        assert not gc.isenabled()
-        raise ImportError
+@pytest.mark.parametrize(("module", "collects"), [("absent", False), ("sys", True)])
+def test_the_collector_pauses_only_for_a_new_import_and_survives_an_error(module: str, collects: bool) -> None:
+    with pytest.raises(ImportError, match=str(collects)), freeze_imports(module):
+        raise ImportError(gc.isenabled())
     assert gc.isenabled()
 
 
-@pytest.mark.parametrize(("triton", "is_frozen"), [("3.7.1", True), ("3.8.0", False)])
-def test_objects_are_only_frozen_at_exit_and_if_triton_stays_quiet(triton: str, is_frozen: bool) -> None:
+@pytest.mark.parametrize(
+    ("triton", "runs_user_code", "stays_frozen"),
+    [("3.7.1", False, True), ("3.7.1", True, False), ("3.8.0", False, False)],
+)
+def test_objects_are_freed_at_exit_only_if_needed(triton: str, runs_user_code: bool, stays_frozen: bool) -> None:
     code = f"""
 import atexit, gc, sys, types
-from raylm.utils.garbage import skip_collection_at_exit
-sys.modules["triton"] = types.SimpleNamespace(__version__={triton!r})
-before = gc.get_freeze_count()
-atexit.register(lambda: print(gc.get_freeze_count() > before))
-skip_collection_at_exit()
-print(gc.get_freeze_count() > before)
+from raylm.utils.garbage import freeze_imports
+atexit.register(lambda: print(gc.get_freeze_count() > 0))
+with freeze_imports("triton", runs_user_code={runs_user_code}):
+    sys.modules["triton"] = types.SimpleNamespace(__version__={triton!r})
+print(gc.get_freeze_count() > 0, gc.isenabled())
 """
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60, check=True)
-    assert done.stdout.split() == ["False", str(is_frozen)]
+    assert done.stdout.split() == ["True", "True", str(stays_frozen)]

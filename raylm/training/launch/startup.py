@@ -1,11 +1,8 @@
 """Shortens the wait for the first step, which is mostly spent importing packages and starting Ray."""
 
-import atexit
-import gc
-import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from importlib import import_module
 
 from raylm.cluster.connection import connect_when_needed, require_ray
@@ -14,7 +11,7 @@ from raylm.config.base import Mark
 from raylm.config.names import read_marked
 from raylm.config.train import TrainConfig
 from raylm.utils.cores import count_cores
-from raylm.utils.garbage import pause_collection, triton_reports_leaks
+from raylm.utils.garbage import freeze_imports
 
 
 @contextmanager
@@ -42,19 +39,6 @@ def import_model_code(config: TrainConfig, *, owns_process: bool) -> None:
     """Imports PyTorch, Transformers and, for adapters, PEFT. Their millions of objects live forever, so in raylm's own
     processes, the garbage collector is told to skip them."""
     name = "peft" if config.method.adapter else "transformers.modeling_utils"
-    if not owns_process or name in sys.modules:
+    freezing = freeze_imports(name, runs_user_code=bool(read_marked(config, Mark.CODE)))
+    with freezing if owns_process else nullcontext():
         import_module(name)
-        return
-    with pause_collection():
-        import_module(name)
-        gc.freeze()
-    atexit.register(_unfreeze_if_needed, config)
-
-
-def _unfreeze_if_needed(config: TrainConfig) -> None:
-    """Lets Python free the frozen objects at exit, but only if needed, because it takes seconds.
-
-    Files that the user's code leaves open are only flushed when they're freed.
-    """
-    if triton_reports_leaks() or read_marked(config, Mark.CODE):
-        gc.unfreeze()
