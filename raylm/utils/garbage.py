@@ -1,0 +1,48 @@
+"""Skips garbage collections that would find nothing.
+
+The objects of PyTorch and Transformers live as long as the process. Python would walk through them many times while
+they're imported, and take a second or more to free them at exit.
+"""
+
+import atexit
+import gc
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+
+@contextmanager
+def pause_collection() -> Iterator[None]:
+    """Turns the garbage collector off for the block."""
+    gc.disable()
+    try:
+        yield
+    finally:
+        gc.enable()
+
+
+@contextmanager
+def freeze_imports(module: str, *, runs_user_code: bool = False) -> Iterator[None]:
+    """Exempts everything that exists at the end of the block from garbage collection. Use it only in raylm's own
+    processes, and not around work that piles up garbage.
+
+    Args:
+        module: The heavy module that the block imports. If it's already imported, nothing changes.
+        runs_user_code: Frees the objects at exit after all. Files that the user's code leaves open are only flushed
+            when they're freed.
+    """
+    if module in sys.modules:
+        yield
+        return
+    with pause_collection():
+        yield
+        gc.freeze()
+    atexit.register(_unfreeze_if_needed, runs_user_code)
+
+
+def _unfreeze_if_needed(runs_user_code: bool) -> None:
+    """After 3.7, Triton reports its remaining objects as leaks (triton-lang/triton#10283)."""
+    triton = sys.modules.get("triton")
+    reports_leaks = triton is not None and not triton.__version__.startswith("3.7.")
+    if reports_leaks or runs_user_code:
+        gc.unfreeze()
