@@ -12,6 +12,7 @@ import pytest
 import raylm
 from raylm.errors import DataError, RunDirError, ServingError
 from raylm.inference.output import read_output_rows
+from raylm.storage.paths import parse_path
 from tests.data.support import write_rows
 from tests.inference.backends.scripted_server import Reply, Script, answer, error, serve_script
 
@@ -47,7 +48,7 @@ class Teacher:
         return [int(request["messages"][-1]["content"]) for request in self.server.requests]
 
     def read_lengths(self) -> list[int]:
-        return [len(line["completion"]) for line in read_output_rows(Path(self.output))]
+        return [len(line["completion"]) for line in read_output_rows(parse_path(self.output))]
 
 
 @pytest.fixture
