@@ -97,3 +97,14 @@ def list_avoided_gpus(gpus: Sequence[GpuStatus], variables: Mapping[str, str]) -
     Hides nothing if every GPU is busy or the user has set CUDA_VISIBLE_DEVICES."""
     busy = [index for index, gpu in enumerate(gpus) if gpu.is_busy]
     return [] if "CUDA_VISIBLE_DEVICES" in variables or len(busy) == len(gpus) else busy
+
+
+def hide_busy_gpus() -> dict[str, str]:
+    """Returns the variables that hide the GPUs of `list_avoided_gpus` from a new process."""
+    gpus = read_visible_gpus()
+    avoided = list_avoided_gpus(gpus, os.environ)
+    if not avoided:
+        return {}
+    logger.info("skipping the busy GPUs %s (set CUDA_VISIBLE_DEVICES to choose your own)", avoided)
+    free = [str(index) for index in range(len(gpus)) if index not in avoided]
+    return {"CUDA_VISIBLE_DEVICES": ",".join(free), "CUDA_DEVICE_ORDER": "PCI_BUS_ID"}

@@ -112,17 +112,19 @@ def limit_answers(config: EvaluateConfig, job: Job, candidates: Sequence[Candida
     if task is None or not job.is_generative:
         return job
     plans = [candidate.plan for candidate in candidates]
+    needed_tokens = _count_needed_tokens(config, job, task)
     max_tokens = choose_max_tokens(
         config.max_tokens,
         plans,
         task_limit=task.max_tokens,
-        default=_count_needed_tokens(config, job, task),
+        default=needed_tokens,
         is_dataset=bool(job.source_rows),
         is_chat=task.chat,
     )
     logger.info("%s: answers get max_tokens=%d", job.name, max_tokens)
     questions = add_stop_strings(config, job, [plan.config for plan in plans])
-    return replace(job, rows=questions, task=task.replace({"max_tokens": max_tokens}))
+    is_short = not config.max_tokens and max_tokens == needed_tokens < AUTO_MAX_TOKENS
+    return replace(job, rows=questions, task=task.replace({"max_tokens": max_tokens}), has_short_answers=is_short)
 
 
 def plan_candidates(

@@ -62,6 +62,7 @@ class Job:
         digests: Row id -> a digest of its content. Two results are compared only if they have the same one.
         groups: Row id -> the `group` and `is_divided` of its results.
         has_labels: Whether the references are labels (labels.py).
+        has_short_answers: Whether only answers that equal their reference count, and `max_tokens` was set to fit them.
     """
 
     name: str
@@ -73,6 +74,7 @@ class Job:
     groups: Mapping[int, RowResult] = field(default_factory=dict)
     is_judged: bool = False
     has_labels: bool = False
+    has_short_answers: bool = False
 
     @property
     def ids(self) -> list[int]:

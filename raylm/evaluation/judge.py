@@ -14,13 +14,14 @@ from raylm.data.schema import IMAGE_MARK, Message
 from raylm.errors import ConfigError, DataError
 from raylm.evaluation.cache import EvaluationCache, compute_model_key
 from raylm.evaluation.candidates import Candidate, check_image_support
+from raylm.evaluation.completions import COMPLETION, generate_with_cache
 from raylm.evaluation.jobs import Job
-from raylm.evaluation.measure import COMPLETION, generate_with_cache
 from raylm.evaluation.results import Results, RowResult
 from raylm.evaluation.tasks import Question
 from raylm.evaluation.truncation import NO_JUDGMENT
 from raylm.inference.backends.protocol import Completion, Refusal, Request, make_row_sampling
 from raylm.inference.backends.server_backend import ServerBackend
+from raylm.inference.launch import EngineSlot
 from raylm.inference.lengths import choose_max_tokens
 from raylm.inference.plan import GenerationLoad, check_settings_apply, complete_plans, locate_engine
 from raylm.utils.keys import compute_key
@@ -89,7 +90,8 @@ class Judge:
         model_key = compute_model_key(self._model.plan.config, generates=True, is_chat=True)
         datasets = [(job.name, job.image_digests) for job in self._jobs]
         entry = cache.open(COMPLETION, self._model, model_key, datasets)
-        (replies,) = generate_with_cache(self._model, [(entry, requests)])
+        with closing(EngineSlot()) as slot:
+            (replies,) = generate_with_cache(self._model, [(entry, requests)], slot)
         for index, (before, after) in enumerate(pairs):
             if 2 * index in replies:
                 _apply_replies(before, after, [replies[2 * index], replies[2 * index + 1]])

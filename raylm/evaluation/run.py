@@ -32,7 +32,7 @@ from raylm.evaluation.gate import Check, check_margins, check_results
 from raylm.evaluation.generative import check_patterns
 from raylm.evaluation.jobs import Job, add_digests, check_jobs, read_dataset_jobs, read_task_jobs
 from raylm.evaluation.judge import Judge
-from raylm.evaluation.measure import Measurement
+from raylm.evaluation.measure import measure_models
 from raylm.evaluation.mistakes import collect_answers, format_answers
 from raylm.evaluation.page import add_evaluation_to_run, write_evaluation_report
 from raylm.evaluation.report import TaskResult, Unused, find_unused, format_results, summarize_results
@@ -152,8 +152,7 @@ def run_evaluation(explicit: EvaluateConfig) -> EvaluationResult:
     # Compute what isn't cached, one model at a time.
     num_cpus = max(count_local_cpus(config), count_local_cpus(config.judge or config))
     with open_cache(explicit) as cache, connect_when_needed(config.cluster_address, num_cpus=num_cpus):
-        measurements = [Measurement(config, candidate, jobs, cache) for candidate in candidates]
-        results = [measurement.run() for measurement in measurements]
+        results = measure_models(config, candidates, jobs, cache)
         if judge:
             judge.add_wins(results[0], results[1], cache)
         results[-1] = mark_choosing_rows(config, plans[-1].model, results[-1])

@@ -25,6 +25,8 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
+MAX_LOCAL_ROWS = 10_000
+"""A larger job is worth Ray's start even on one machine, since Ray Data reads ahead and replaces a dead engine."""
 READ_CPUS = 0.25
 """CPUs per read task. Engines reserve this much less to leave room for it."""
 _BATCH_BYTES = 8 * 2**20
@@ -44,6 +46,13 @@ class RowBatch(TypedDict):
     """The fields of each RawRow."""
     num_rows: int
     """The file's number of rows in its last batch, and -1 in the others."""
+
+
+def count_first_rows(files: Sequence[SourceFile], max_rows: int | None) -> int:
+    """Returns the number of rows that a job reads. Counting stops above MAX_LOCAL_ROWS."""
+    rows = itertools.chain.from_iterable(read_rows(file.path, file.options) for file in files)
+    limit = MAX_LOCAL_ROWS + 1 if max_rows is None else min(max_rows, MAX_LOCAL_ROWS + 1)
+    return sum(1 for _ in itertools.islice(rows, limit))
 
 
 def encode_batches(batches: Iterable[Mapping[str, object]]) -> pa.Table:
@@ -208,6 +217,14 @@ def read_file_batches(
     flat_numbers = itertools.chain.from_iterable(numbers["numbers"].to_pylist())
     for batch in read_batches(flat_numbers, files, done, batch_size, max_rows):
         yield encode_batches([batch])
+
+
+def read_batches_here(
+    files: Sequence[SourceFile], result_log: ResultLog, *, batch_size: int, max_rows: int | None
+) -> Iterator[RowBatch]:
+    """Like `read_unfinished_batches`, in this process."""
+    done = {number: result_log.list_finished_ranges(number) for number in range(len(files))}
+    return read_batches(done, files, done, batch_size, max_rows)
 
 
 def read_batches(

@@ -180,7 +180,7 @@ def _open_model(config: ChatConfig, key: str, stack: ExitStack) -> _OpenModel:
     free_chat_model()  # before the plan measures the free memory
     with hide_transformers_warnings():
         (plan,) = plan_engines([config], GenerationLoad(is_interactive=True))
-    if not plan.in_process:
+    if plan.uses_ray or plan.config.backend == "vllm":
         return _OpenModel(plan, stack.enter_context(open_engine(plan)))
     log_loading(plan)
     _kept[key] = _OpenModel(plan, load_backend(plan.config))

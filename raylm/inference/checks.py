@@ -55,14 +55,20 @@ def check_engine(config: InferenceConfig, *, generates: bool, is_here: bool) -> 
     check_template(config)
 
 
-def check_vllm_adapter(config: InferenceConfig) -> None:
-    """Raises ModelError if there's an adapter that vLLM can't apply, such as DoRA."""
+def check_vllm_support(config: InferenceConfig, *, is_here: bool) -> None:
+    """Raises ModelError if vLLM is known to fail on a model or its adapter, such as a DoRA one."""
+    folder = resolve_model_folder(config.model)
+    files = fetch_model(folder, config.revision, weights=False)
+    check_hub_weights(folder, config.engine_arguments)
     if config.adapter:
-        folder = resolve_model_folder(config.model)
         check_vllm_lora_support(folder, config.engine_arguments)
         if not config.use_gpu:
             check_cpu_lora_support(folder, config.revision)
-        check_adapter_folder(config.adapter, fetch_model(folder, config.revision, weights=False))
+        check_adapter_folder(config.adapter, files)
+    if is_here:
+        check_vllm(folder, config.revision)
+        if not config.use_gpu:
+            check_cpu_kernels(config.model, files)
 
 
 def check_template(config: InferenceConfig) -> None:
@@ -87,11 +93,6 @@ def _check_4bit(config: InferenceConfig, *, is_here: bool) -> None:
 def _check_for_vllm(config: InferenceConfig, folder: str, *, is_here: bool) -> None:
     arguments = config.engine_arguments
     files = fetch_model(folder, config.revision, weights=False)
-    check_hub_weights(folder, arguments)
-    check_vllm_adapter(config)
+    check_vllm_support(config, is_here=is_here)
     check_lengths(folder, config.max_model_len, arguments, load_rope_overrides(folder, config.rope, arguments))
     make_speculation_options(config.speculation, files, use_gpu=bool(config.use_gpu), engine=config.engine)
-    if is_here:
-        check_vllm(folder, config.revision)
-        if not config.use_gpu:
-            check_cpu_kernels(config.model, files)

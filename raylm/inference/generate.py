@@ -1,8 +1,8 @@
 """Offline batch inference: Ray Data reads the files, its actors generate, and the driver writes the output.
 
 Memory does not grow with the number of rows, because files are read only as fast as the engines generate. Completions
-are matched to rows by file and row number, never by their order. For a server or a small job, the driver reads the rows
-itself, since there's no work to spread.
+are matched to rows by file and row number, never by their order. Where Ray Data would have no work to spread, the
+driver reads the rows itself, and saves each one as soon as it's finished.
 """
 
 import itertools
@@ -21,7 +21,7 @@ from raylm.cluster.connection import connect_to_ray
 from raylm.config.generate import GenerateConfig
 from raylm.data.dataset import Use, open_dataset
 from raylm.data.detection.resolve import SourceFile, check_files_exist
-from raylm.data.files.readers import RawRow, read_rows
+from raylm.data.files.readers import RawRow
 from raylm.data.prompts import NO_REWARDS, check_prompt_columns
 from raylm.data.tokenization.source import TokenizerSource
 from raylm.engines.vllm_engine import (
@@ -31,9 +31,11 @@ from raylm.errors import ConfigError, DataError
 from raylm.inference.answers import AnswerReader
 from raylm.inference.backends.client import get_concurrency, identify_served_model, strip_url_secrets
 from raylm.inference.batches import (
+    MAX_LOCAL_ROWS,
     RowBatch,
+    count_first_rows,
     encode_batches,
-    read_batches,
+    read_batches_here,
     read_unfinished_batches,
     run_stage,
     split_into_batches,
@@ -156,8 +158,8 @@ def check_generation(config: GenerateConfig) -> CheckedGeneration:
     check_prompt_columns(files, config.role_map, NO_REWARDS)
     located = located.use_prompt(config)
     max_tokens = choose_max_tokens(config.max_tokens, [located], is_dataset=bool(config.data))
-    load = _measure_load(config, files, max_tokens)
-    (plan,) = complete_plans([located], load)
+    num_rows = 0 if config.is_server else _count_rows(config, files)
+    (plan,) = complete_plans([located], _describe_load(config, num_rows, max_tokens))
     config = config.replace(dict(plan.config))
     if config.is_server:  # each answer is saved as it arrives, since it may have cost money
         config = config.replace({"batch_size": 1})
@@ -167,7 +169,8 @@ def check_generation(config: GenerateConfig) -> CheckedGeneration:
         rope_overrides = load_rope_overrides(folder, config.rope, arguments)
         check_lengths(folder, config.max_model_len, arguments, rope_overrides, max_tokens=config.max_tokens or 0)
     config = config.replace({"max_tokens": max_tokens})
-    return CheckedGeneration(config, plan, files, uses_ray_data=not (config.is_server or load.is_small))
+    max_driver_rows = MAX_SMALL_REQUESTS if plan.uses_ray else MAX_LOCAL_ROWS
+    return CheckedGeneration(config, plan, files, uses_ray_data=num_rows > max_driver_rows)
 
 
 def run_generation(config: GenerateConfig) -> GenerateResult:
@@ -236,11 +239,13 @@ def _check_output_is_no_input(config: GenerateConfig, files: Sequence[SourceFile
             raise ConfigError("output", f"{config.output} is inside the input {source.path}.", "Choose another path.")
 
 
-def _measure_load(config: GenerateConfig, files: Sequence[SourceFile], max_tokens: int) -> GenerationLoad:
+def _count_rows(config: GenerateConfig, files: Sequence[SourceFile]) -> int:
     """Reads only as many rows as it takes to tell a small job from a large one."""
-    rows = itertools.chain.from_iterable(read_rows(file.path, file.options) for file in files)
-    num_rows = len(config.prompts) + sum(1 for _ in itertools.islice(rows, MAX_SMALL_REQUESTS + 1))
-    num_requests = config.n * max(1, min(num_rows, config.max_rows or num_rows))
+    return len(config.prompts[: config.max_rows]) + count_first_rows(files, _limit_file_rows(config))
+
+
+def _describe_load(config: GenerateConfig, num_rows: int, max_tokens: int) -> GenerationLoad:
+    num_requests = config.n * max(1, num_rows)
     vllm_settings = config.model_dump(include={"logprobs", "structured_outputs"}, exclude_defaults=True)
     return GenerationLoad(num_requests, num_requests * max_tokens, next(iter(vllm_settings), ""))
 
@@ -286,33 +291,42 @@ def _generate(job: CheckedGeneration, result_log: ResultLog) -> float | None:
 
 def _generate_from_driver(job: CheckedGeneration, result_log: ResultLog) -> Generator[GeneratedBatch, None, None]:
     config = job.config
-    done = {number: result_log.list_finished_ranges(number) for number in range(len(job.files))}
-    file_batches = read_batches(done, job.files, done, config.batch_size, _limit_file_rows(config))
+    limit = _limit_file_rows(config)
+    file_batches = read_batches_here(job.files, result_log, batch_size=config.batch_size, max_rows=limit)
     batches = itertools.chain(_batch_prompts(config, result_log), file_batches)
     with open_engine(job.plan) as engine:
         generator = BatchGenerator(engine, config, job.files)
         if config.is_server:
             yield from _overlap_batches(generator, batches, get_concurrency(config))
+        elif config.backend == "vllm":
+            yield from _overlap_batches(generator, batches, _count_vllm_calls(job, result_log))
         else:
-            yield from map(generator.generate, batches)
+            yield from itertools.chain.from_iterable(map(generator.generate_by_row, batches))
 
 
 def _overlap_batches(generator: BatchGenerator, batches: Iterator[RowBatch], limit: int) -> Iterator[GeneratedBatch]:
-    """Keeps `limit` batches under way, and starts the next as soon as one ends."""
-    finished: SimpleQueue[GeneratedBatch | BaseException] = SimpleQueue()
+    """Yields finished rows. Keeps `limit` batches under way, and starts the next as soon as one ends."""
+    finished: SimpleQueue[GeneratedBatch | BaseException | None] = SimpleQueue()  # None ends a batch
+
+    def generate(batch: RowBatch) -> None:
+        for row in generator.generate_by_row(batch):
+            finished.put(row)
+
     num_running = 0
     with ThreadPool(limit) as pool:  # after Ctrl-C, Python would wait for a ThreadPoolExecutor's running requests
         while True:
             for batch in itertools.islice(batches, limit - num_running):
-                pool.apply_async(generator.generate, [batch], callback=finished.put, error_callback=finished.put)
+                pool.apply_async(generate, [batch], callback=finished.put, error_callback=finished.put)
                 num_running += 1
             if not num_running:
                 return
             result = finished.get()
-            num_running -= 1
-            if isinstance(result, BaseException):
+            if result is None:
+                num_running -= 1
+            elif isinstance(result, BaseException):
                 raise result
-            yield result
+            else:
+                yield result
 
 
 def _generate_on_ray_data(job: CheckedGeneration, result_log: ResultLog) -> Generator[GeneratedBatch, None, None]:
@@ -320,30 +334,33 @@ def _generate_on_ray_data(job: CheckedGeneration, result_log: ResultLog) -> Gene
     with connect_to_ray(config.cluster_address, num_cpus=count_local_cpus(config)):
         log_loading(job.plan)
         options = make_actor_options(config)
-        num_gaps = sum(len(result_log.list_finished_ranges(file)) for file in range(PROMPTS, len(job.files)))
         yield from run_stage(
             _build_input_dataset(config, job.files, result_log),
             GenerateStage,
             (config, job.files),
-            pool=_make_actor_pool(config, num_gaps),
+            pool=_make_actor_pool(job, result_log),
             actor_options=options,
             model=config.model,
             remedy="Use more memory or a smaller engine.max_num_seqs, and run the same command again to resume.",
         )
 
 
-def _make_actor_pool(config: GenerateConfig, num_gaps: int) -> "ActorPoolStrategy":
-    """Returns the pool of actors. Each works on enough batches to keep its engine busy between two of them.
+def _count_vllm_calls(job: CheckedGeneration, result_log: ResultLog) -> int:
+    """Returns how many batches keep a vLLM engine busy between two of them."""
+    config = job.config
+    # Each gap between finished rows is a batch of its own, often with a single cut-off row.
+    num_gaps = sum(len(result_log.list_finished_ranges(file)) for file in range(PROMPTS, len(job.files)))
+    max_num_seqs = int(config.engine.get("max_num_seqs") or _DEFAULT_MAX_NUM_SEQS["gpu" if config.use_gpu else "cpu"])
+    return min(_MAX_CALLS, 1 + num_gaps + math.ceil(1.5 * max_num_seqs / config.batch_size))
 
-    Args:
-        num_gaps: Number of gaps between finished rows. Each is a batch of its own, often with a single cut-off row.
-    """
+
+def _make_actor_pool(job: CheckedGeneration, result_log: ResultLog) -> "ActorPoolStrategy":
     import ray.data
 
+    config = job.config
     if config.backend != "vllm":
         return ray.data.ActorPoolStrategy(size=config.num_replicas)
-    max_num_seqs = int(config.engine.get("max_num_seqs") or _DEFAULT_MAX_NUM_SEQS["gpu" if config.use_gpu else "cpu"])
-    calls = min(_MAX_CALLS, 1 + num_gaps + math.ceil(1.5 * max_num_seqs / config.batch_size))
+    calls = _count_vllm_calls(job, result_log)
     return ray.data.ActorPoolStrategy(
         size=config.num_replicas,
         max_tasks_in_flight_per_actor=calls,

@@ -5,7 +5,8 @@ Several batches can run at the same time, each in its own thread. A row that fai
 
 import json
 import time
-from collections.abc import Sequence
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 
 import pyarrow as pa
@@ -43,6 +44,7 @@ class _PendingRow:
     """A row whose completions are being generated.
 
     Attributes:
+        position: Its place among the rows of its file.
         id: Its id in the output.
         seed_key: The value from which its sampling seed is derived.
         location: Its file and line, for messages.
@@ -52,6 +54,7 @@ class _PendingRow:
         turns: The `n` completions of each turn so far.
     """
 
+    position: int
     id: str | int
     seed_key: str | int
     location: str
@@ -119,12 +122,30 @@ class BatchGenerator:
         Raises:
             RaylmError: The engine has failed.
         """
-        file = batch["file"]
-        start = batch["start"]
         start_time = time.monotonic()
-        rows = [self._parse_row(file, start + offset, RawRow(*raw)) for offset, raw in enumerate(batch["rows"])]
+        rows = sorted(self._finish_rows(batch), key=lambda row: row.position)
+        return self._collect(batch, rows, start_time)
+
+    def generate_by_row(self, batch: RowBatch) -> Iterator[GeneratedBatch]:
+        """Like `generate`, but yields each row as a batch of its own as soon as it's finished."""
+        start_time = time.monotonic()
+        if not batch["rows"]:  # it only marks the end of a file
+            yield self.generate(batch)
+        for row in self._finish_rows(batch):
+            yield self._collect(batch, [row], start_time)
+
+    def _finish_rows(self, batch: RowBatch) -> Iterator[_PendingRow]:
+        file = batch["file"]
+        numbered = enumerate(batch["rows"], batch["start"])
+        rows = [self._parse_row(file, position, RawRow(*raw)) for position, raw in numbered]
+        yield from (row for row in rows if not row.needs_turn)
         while waiting := [row for row in rows if row.needs_turn]:
-            self._generate_turn(waiting, file)
+            yield from (row for row in self._generate_turn(waiting, file) if not row.needs_turn)
+
+    def _collect(self, batch: RowBatch, rows: Sequence[_PendingRow], start_time: float) -> GeneratedBatch:
+        """Returns the results of consecutive rows of a batch."""
+        file = batch["file"]
+        start = rows[0].position if rows else batch["start"]
         lines = [self._format_row(row, file) for row in rows]
         results = AnswerReader(self._config).build_batch(file, start, lines, batch["num_rows"])
         results["seconds"] = time.monotonic() - start_time
@@ -133,11 +154,12 @@ class BatchGenerator:
 
     def _parse_row(self, file: int, position: int, raw: RawRow) -> _PendingRow:
         if file == PROMPTS:
-            row = _PendingRow(id=position, seed_key=position, location=f"prompt {position}", source_fields={})
+            row = _PendingRow(position, id=position, seed_key=position, location=f"prompt {position}", source_fields={})
         else:
             path = format_path(self._files[file].path)
             number = raw.index if raw.index >= 0 else None
             row = _PendingRow(
+                position,
                 id=path if number is None else f"{path}:{number}",
                 seed_key=f"{file}:{get_basename(path)}:{raw.index}",  # names repeat: a/data.jsonl and b/data.jsonl
                 location=format_position(self._files[file].path, raw.index, raw.line),
@@ -165,12 +187,18 @@ class BatchGenerator:
             row.history = list(row.prompt.messages[: row.prompt.completion_positions[0]])
         return row
 
-    def _generate_turn(self, rows: Sequence[_PendingRow], file: int) -> None:
+    def _generate_turn(self, rows: Sequence[_PendingRow], file: int) -> Iterator[_PendingRow]:
+        """Yields each row once it has its next turn."""
         n = self._config.n
         requests = [self._make_request(row, file, sample) for row in rows for sample in range(n)]
-        results = dict(self._engine.generate(requests))
-        for position, row in enumerate(rows):
-            row.add_turn([results[position * n + sample] for sample in range(n)])
+        results: dict[int, dict[int, Completion | Refusal]] = defaultdict(dict)
+        for index, result in self._engine.generate(requests):
+            number, sample = divmod(index, n)
+            samples = results[number]
+            samples[sample] = result
+            if len(samples) == n:
+                rows[number].add_turn([samples[each] for each in range(n)])
+                yield rows[number]
 
     def _make_request(self, row: _PendingRow, file: int, sample: int) -> Request:
         prompt = row.prompt

@@ -1,14 +1,17 @@
-"""Starts a planned engine, in this process or in Ray actors, and frees it afterward."""
+"""Starts a planned engine, in this process, a child process or Ray actors, and frees it afterward."""
 
 import logging
 import threading
 from collections.abc import Generator, Iterator, Sequence
-from contextlib import closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from raylm.cluster.connection import connect_to_ray
+from raylm.cluster.gpus import hide_busy_gpus
 from raylm.cluster.node_calls import get_results
-from raylm.cluster.placement import list_nodes, plan_replicas
+from raylm.cluster.nodes import find_nodes
+from raylm.cluster.placement import Demand, Node, list_nodes, plan_replicas
 from raylm.cluster.waiting import describe_wait, has_room
 from raylm.config.engine import count_engine_gpus
 from raylm.config.inference import InferenceConfig
@@ -17,13 +20,61 @@ from raylm.engines.precision import SHORT_NAMES
 from raylm.engines.vllm_engine import make_engine_environment
 from raylm.errors import ModelError
 from raylm.inference.backends.protocol import Completion, Engine, Refusal, Reply, Request
+from raylm.inference.backends.vllm_backend import VllmBackend, start_vllm
+from raylm.inference.backends.vllm_process import VllmProcess
 from raylm.inference.plan import EnginePlan
+from raylm.inference.sharing import can_share_engine
 from raylm.utils.cores import count_cores, read_requested_threads
 
 if TYPE_CHECKING:
     from ray.actor import ActorHandle
 
 logger = logging.getLogger(__name__)
+
+
+class EngineSlot:
+    """Holds one model at a time, until it's closed. A vLLM engine keeps running if the next model can use it."""
+
+    def __init__(self) -> None:
+        self._stack = ExitStack()
+        self._held: _HeldEngine | None = None
+
+    def load(self, plan: EnginePlan, *, key_setting: str = "api_key_env") -> Engine:
+        """Returns the engine for a model. The previous one is no longer usable. See `open_engine` for errors."""
+        if self._held is None or not self._held.switch_to(plan):
+            self.close()
+            engine = self._stack.enter_context(open_engine(plan, key_setting=key_setting))
+            self._held = _HeldEngine(engine, first=plan, current=plan)
+        return self._held.engine
+
+    def close(self) -> None:
+        """Frees the model."""
+        self._held = None
+        self._stack.close()
+
+
+@dataclass(slots=True)
+class _HeldEngine:
+    engine: Engine
+    first: EnginePlan
+    current: EnginePlan
+
+    def switch_to(self, plan: EnginePlan) -> bool:
+        """Returns whether the engine now has this model. If not, it may no longer be usable."""
+        if plan is self.current:
+            return True
+        if not isinstance(self.engine, VllmProcess | _RemoteEngine):
+            return False
+        if not can_share_engine(self.first.config, plan.config):
+            return False
+        logger.info("loading %s into the same engine", plan.model)
+        try:
+            self.engine.switch_model(plan.config)
+        except ModelError as error:
+            logger.info("%s", error)
+            return False
+        self.current = plan
+        return True
 
 
 @contextmanager
@@ -35,15 +86,19 @@ def open_engine(plan: EnginePlan, *, key_setting: str = "api_key_env") -> Iterat
     """
     config = plan.config
     log_loading(plan)
-    if plan.in_process:
+    if plan.uses_ray:
+        with connect_to_ray(config.cluster_address, num_cpus=count_local_cpus(config)) as ray:
+            actor_class = ray.remote(**make_actor_options(config))(_EngineActor)
+            with closing(_RemoteEngine([actor_class.remote() for _ in range(config.num_replicas)])) as remote:
+                remote.load(config)
+                yield remote
+    elif config.backend == "vllm":
+        with closing(VllmProcess(_make_local_environment(config))) as process:
+            process.load(config)
+            yield process
+    else:
         with closing(load_backend(config, key_setting=key_setting)) as engine:
             yield engine
-        return
-    with connect_to_ray(config.cluster_address, num_cpus=count_local_cpus(config)) as ray:
-        actor_class = ray.remote(**make_actor_options(config))(_EngineActor)
-        with closing(_RemoteEngine(config, [actor_class.remote() for _ in range(config.num_replicas)])) as remote:
-            remote.load()
-            yield remote
 
 
 def load_backend(config: InferenceConfig, *, key_setting: str = "api_key_env") -> Engine:
@@ -53,8 +108,6 @@ def load_backend(config: InferenceConfig, *, key_setting: str = "api_key_env") -
 
         return ServerBackend(config, key_setting=key_setting)
     if config.backend == "vllm":
-        from raylm.inference.backends.vllm_backend import VllmBackend, start_vllm
-
         return VllmBackend(config, start_vllm(config))
     from raylm.inference.backends.transformers_backend import TransformersBackend
 
@@ -89,16 +142,7 @@ def make_actor_options(config: InferenceConfig | ScoreConfig) -> dict[str, Any]:
     placement = config.placement
     nodes = list_nodes()
     num_cpus = config.num_cpus or 1  # reserving a CPU for each thread would wait forever beside a server
-    num_gpus = count_engine_gpus(config.engine) if isinstance(config, InferenceConfig) else 1
-    demand = plan_replicas(
-        placement,
-        nodes,
-        noun="replica",
-        count=config.num_replicas,
-        cpus=num_cpus,
-        gpus=num_gpus,
-        use_gpu=config.use_gpu,
-    )
+    demand = _plan_demand(config, nodes, num_cpus)
     if not has_room(demand):
         logger.info("%s", describe_wait(demand))
     use_gpu = demand.resources["GPU"] > 0
@@ -111,10 +155,40 @@ def make_actor_options(config: InferenceConfig | ScoreConfig) -> dict[str, Any]:
         environment["OMP_NUM_THREADS"] = str(config.num_cpus or read_requested_threads() or share)
     return {
         "num_cpus": num_cpus,
-        "num_gpus": num_gpus if use_gpu else 0,
+        "num_gpus": _count_gpus(config) if use_gpu else 0,
         "runtime_env": {"env_vars": environment},
         **placement.to_options(),
     }
+
+
+def uses_local_gpus(config: InferenceConfig | ScoreConfig) -> bool:
+    """Returns whether a model that runs without Ray gets GPUs. Raises ClusterError if this machine has too few."""
+    return _plan_demand(config, find_nodes(config.cluster_address), num_cpus=0).resources["GPU"] > 0
+
+
+def _plan_demand(config: InferenceConfig | ScoreConfig, nodes: Sequence[Node], num_cpus: int) -> Demand:
+    return plan_replicas(
+        config.placement,
+        nodes,
+        noun="replica",
+        count=config.num_replicas,
+        cpus=num_cpus,
+        gpus=_count_gpus(config),
+        use_gpu=config.use_gpu,
+    )
+
+
+def _count_gpus(config: InferenceConfig | ScoreConfig) -> int:
+    return count_engine_gpus(config.engine) if isinstance(config, InferenceConfig) else 1
+
+
+def _make_local_environment(config: InferenceConfig) -> dict[str, str]:
+    """Returns the variables of a vLLM engine that runs without Ray."""
+    use_gpu = uses_local_gpus(config)
+    environment = make_engine_environment(config.kv_cache_gib, config.engine, use_gpu=use_gpu)
+    if use_gpu:
+        return environment | hide_busy_gpus()
+    return environment | {"OMP_NUM_THREADS": str(config.num_cpus or read_requested_threads() or count_cores())}
 
 
 class _EngineActor:
@@ -122,6 +196,10 @@ class _EngineActor:
 
     def load(self, config: InferenceConfig) -> None:
         self._engine = load_backend(config)
+
+    def switch_model(self, config: InferenceConfig) -> None:
+        assert isinstance(self._engine, VllmBackend)
+        self._engine.switch_model(config)
 
     def generate(
         self, requests: Sequence[Request], indices: Sequence[int]
@@ -142,14 +220,20 @@ class _EngineActor:
 class _RemoteEngine:
     """An `Engine` that spreads its requests over replicas in Ray actors."""
 
-    def __init__(self, config: InferenceConfig, actors: Sequence["ActorHandle"]) -> None:
-        self._config = config
+    def __init__(self, actors: Sequence["ActorHandle"]) -> None:
+        self._model = ""
         self._actors = actors
         self._stream_lock = threading.Lock()
 
-    def load(self) -> None:
+    def load(self, config: InferenceConfig) -> None:
+        self._model = config.model
         with self._explain_death():
-            get_results([actor.load.remote(self._config) for actor in self._actors])
+            get_results([actor.load.remote(config) for actor in self._actors])
+
+    def switch_model(self, config: InferenceConfig) -> None:
+        self._model = config.model
+        with self._explain_death():
+            get_results([actor.switch_model.remote(config) for actor in self._actors])
 
     def generate(self, requests: Sequence[Request]) -> Generator[tuple[int, Completion | Refusal], None, None]:
         import ray
@@ -190,4 +274,4 @@ class _RemoteEngine:
             yield
         except (RayActorError, OutOfMemoryError):
             remedy = "It may have run out of memory, or lost its node. Run the same command again to continue."
-            raise ModelError(self._config.model, "its engine died.", remedy) from None
+            raise ModelError(self._model, "its engine died.", remedy) from None

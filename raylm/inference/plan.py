@@ -9,16 +9,17 @@ from raylm.cluster.hardware import find_hardware
 from raylm.cluster.node_calls import list_other_nodes
 from raylm.cluster.nodes import find_nodes
 from raylm.cluster.placement import should_use_gpus
-from raylm.config.engine import check_engine_keys, make_engine_paths_absolute
+from raylm.config.engine import check_engine_keys, make_engine_paths_absolute, spans_nodes
 from raylm.config.inference import InferenceConfig
 from raylm.config.rollout import AUTO_MAX_TOKENS
+from raylm.config.score import ScoreConfig
 from raylm.data.templates.resolve import PLAIN
 from raylm.engines.installation import explain_missing_vllm
 from raylm.engines.speculative import make_draft_path_absolute
 from raylm.errors import ConfigError, ModelError
 from raylm.inference.backends.server_backend import select_body_options
-from raylm.inference.checks import check_engine, check_vllm_adapter
-from raylm.inference.fit import explain_need_for_vllm, fit_models, fit_to_vllm
+from raylm.inference.checks import check_engine, check_vllm_support
+from raylm.inference.fit import count_weight_bytes, explain_need_for_vllm, fit_models, fit_to_vllm
 from raylm.models.files.download import parse_model_path
 from raylm.models.files.export_record import ExportRecord, find_record
 from raylm.models.files.folder import locate_model, read_config_json, resolve_model_folder
@@ -32,8 +33,12 @@ from raylm.storage.paths import to_location
 from raylm.utils.formatting import quote_argument
 
 MAX_SMALL_REQUESTS = 64
-MAX_SMALL_TOKENS = MAX_SMALL_REQUESTS * AUTO_MAX_TOKENS
-"""Up to these sizes, Transformers usually finishes before vLLM would have started."""
+"""Transformers runs this many in one batch."""
+_MAX_SMALL_GPU_TOKENS = MAX_SMALL_REQUESTS * AUTO_MAX_TOKENS
+"""On a GPU, one batch takes about as long as one request, and less than vLLM's start."""
+_MAX_SMALL_CPU_TOKENS = 4096
+_CPU_REFERENCE_BYTES = 2**29
+"""On a CPU, vLLM saves time on every token. With a smaller model, it takes more tokens to repay its start."""
 _SERVER_ONLY = ("api_key_env", "concurrency", "request_options")
 _FOR_SERVERS = (*_SERVER_ONLY, "model", "system", "chat_template_kwargs", "cluster_address")
 _RESERVED = ("model", "max_model_len", "dtype", "seed", "revision", "trust_remote_code")
@@ -44,7 +49,7 @@ class GenerationLoad:
     """What a command will ask of each model.
 
     Attributes:
-        num_requests: 0 if the model is only scored. Counting may stop above MAX_SMALL_REQUESTS.
+        num_requests: 0 if the model is only scored. A large job may have more than were counted.
         num_tokens: The sum of the requests' `max_tokens`.
         vllm_setting: A setting of the command that Transformers doesn't support, such as `logprobs`.
         is_scored: Whether the likelihood scorer loads it too, which needs it to fit on one device.
@@ -57,10 +62,13 @@ class GenerationLoad:
     is_scored: bool = False
     is_interactive: bool = False
 
-    @property
-    def is_small(self) -> bool:
-        """Whether starting vLLM would take longer than the job."""
-        return self.num_requests <= MAX_SMALL_REQUESTS and self.num_tokens <= MAX_SMALL_TOKENS
+    def is_small(self, model: InferenceConfig) -> bool:
+        """Returns whether Transformers would likely finish the job sooner than vLLM, which starts more slowly."""
+        if self.num_requests > MAX_SMALL_REQUESTS or self.num_tokens > _MAX_SMALL_GPU_TOKENS:
+            return False
+        if model.use_gpu or self.num_tokens <= _MAX_SMALL_CPU_TOKENS:
+            return True
+        return self.num_tokens * count_weight_bytes(model) <= _MAX_SMALL_CPU_TOKENS * _CPU_REFERENCE_BYTES
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,13 +79,13 @@ class EnginePlan:
         model: What the user's name stands for, with `adapter` if that's set. None for a server.
         config: The settings as any node can use them. `model` and `adapter` name the files to load, `revision` is a
             commit, and `backend`, `use_gpu` and `load_in_4bit` are no longer `auto`. A server's are unchanged.
-        in_process: Whether it runs in this process, without Ray.
+        uses_ray: Whether it runs in Ray actors. Otherwise, Transformers runs in this process, and vLLM in a child.
         backend_reason: Why `backend=auto` chose as it did.
     """
 
     model: ResolvedModel | None
     config: InferenceConfig
-    in_process: bool = True
+    uses_ray: bool = False
     backend_reason: str = ""
 
     @property
@@ -130,6 +138,11 @@ def check_settings_apply(config: InferenceConfig, allowed: Sequence[str] = ()) -
             raise ConfigError(name, "applies only to a server's URL.", "Remove it.")
 
 
+def needs_actors(config: InferenceConfig | ScoreConfig) -> bool:
+    """Returns whether a model's copies need Ray even without a cluster."""
+    return config.num_replicas > 1 or config.placement.selects_nodes
+
+
 def _plan_local_models(located: Sequence[EnginePlan], load: GenerationLoad) -> list[EnginePlan]:
     models = [plan.model for plan in located if plan.model]
     last = located[-1].config
@@ -147,10 +160,8 @@ def _plan_local_models(located: Sequence[EnginePlan], load: GenerationLoad) -> l
     backend, reason = _choose_backend(fitted, load, is_here=is_here) if load.num_requests else ("transformers", "")
     if backend == "vllm":
         fitted = fit_to_vllm(fitted, hardware, may_change_dtype=last.dtype == "auto")
-    needs_scheduling = is_on_cluster and not (is_here and load.is_interactive)
-    # vLLM needs its own process, for its environment variables and to give its memory back.
-    needs_actors = backend == "vllm" or last.num_replicas > 1 or last.placement.selects_nodes
-    in_process = not (needs_scheduling or needs_actors)
+    may_skip_queue = is_here and load.is_interactive and backend == "transformers"
+    uses_ray = (is_on_cluster and not may_skip_queue) or needs_actors(last) or spans_nodes(last.engine)
     plans = []
     for model, config in zip(models, fitted, strict=True):
         planned = config.replace({"backend": backend})
@@ -158,7 +169,7 @@ def _plan_local_models(located: Sequence[EnginePlan], load: GenerationLoad) -> l
             planned = EnginePlan(model, config).record.configure_prompt(planned)
         check_image_options(planned.source, "image_processor")
         check_engine(planned, generates=load.num_requests > 0, is_here=is_here)
-        plans.append(EnginePlan(model, planned, in_process, reason))
+        plans.append(EnginePlan(model, planned, uses_ray, reason))
     return plans
 
 
@@ -226,11 +237,11 @@ def _choose_backend(configs: Sequence[InferenceConfig], load: GenerationLoad, *,
         config_json = read_config_json(resolve_model_folder(config.model), config.revision)
         if reason := explain_need_for_vllm(config_json, use_gpu=bool(config.use_gpu)):
             return "vllm", reason
-    if load.is_small:
+    if load.is_small(configs[-1]):
         return "transformers", "the job is small"
     try:
         for config in configs:
-            check_vllm_adapter(config)
-    except ModelError:
-        return "transformers", "vLLM can't apply the adapter"
+            check_vllm_support(config, is_here=is_here)
+    except ModelError as error:
+        return "transformers", f"vLLM can't run it: {error.where} {error.problem.rstrip('.')}"
     return "vllm", "the job is large"

@@ -109,7 +109,7 @@ def test_inference_needs_a_choice(tiny_model_dir: Path, write_dataset: WriteData
     assert_stops(lambda: raylm.generate(**settings, output=str(tmp_path / "out.jsonl")), "use_gpu=false")
     assert_stops(lambda: raylm.chat(model, "Hi"), "use_gpu=false")
     [plan] = plan_engines([raylm.ChatConfig(model=model, use_gpu=False)], GenerationLoad(num_requests=1))
-    assert plan.in_process
+    assert not plan.uses_ray
 
 
 @pytest.mark.needs_vllm

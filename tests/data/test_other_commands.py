@@ -18,7 +18,7 @@ from raylm.errors import DataError
 from raylm.evaluation.jobs import read_dataset_jobs
 from raylm.evaluation.settings import _add_validation_set
 from raylm.evaluation.tasks import read_questions
-from raylm.inference.score import _parse_row
+from raylm.inference.score_stage import _parse_row
 from tests.data.advice_support import CONTEXT, write
 from tests.support.workbooks import build_workbook
 

@@ -19,6 +19,7 @@ from raylm.evaluation.cache import CacheEntry, compute_model_key
 from raylm.evaluation.candidates import limit_answers
 from raylm.evaluation.generative import build_requests
 from raylm.evaluation.jobs import add_digests, read_dataset_jobs
+from raylm.inference import launch
 from raylm.inference.backends.sampler import BatchSampler
 from raylm.inference.progress import show_rows
 from tests.data.support import chat, write_rows
@@ -30,9 +31,9 @@ ROWS = [chat("who?", "me"), chat("why?", "so")]
 def test_each_engine_starts_once_and_a_shared_base_is_reused(
     tiny_model_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    starts = Mock(wraps=measure.open_engine)
+    starts = Mock(wraps=launch.open_engine)
     scorers = Mock(wraps=measure.LocalScorer)
-    monkeypatch.setattr(measure, "open_engine", starts)
+    monkeypatch.setattr(launch, "open_engine", starts)
     monkeypatch.setattr(measure, "LocalScorer", scorers)
     first = build_tiny_model(tmp_path / "first/tiny-llama", initializer_range=0.3)
     second = build_tiny_model(tmp_path / "second/tiny-llama", initializer_range=0.2)
@@ -130,8 +131,8 @@ def test_cached_completions_get_new_rewards(
     tiny_model_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The reward depends on a file, so no fingerprint of its code would show the change."""
-    starts = Mock(wraps=measure.open_engine)
-    monkeypatch.setattr(measure, "open_engine", starts)
+    starts = Mock(wraps=launch.open_engine)
+    monkeypatch.setattr(launch, "open_engine", starts)
     verdict = tmp_path / "verdict"
     settings = {
         "data": write_rows(tmp_path / "rows.jsonl", ROWS),
@@ -152,8 +153,8 @@ def test_a_reward_reuses_a_completion_that_ended_by_itself(
     tiny_model_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, text: str, num_starts: int
 ) -> None:
     """Only an answer that's compared with its reference stops at `Q:`."""
-    starts = Mock(wraps=measure.open_engine)
-    monkeypatch.setattr(measure, "open_engine", starts)
+    starts = Mock(wraps=launch.open_engine)
+    monkeypatch.setattr(launch, "open_engine", starts)
     tokenizer = build_tokenizer()
     script = [*tokenizer.encode(text), tokenizer.eos_token_id]
     steps: list[int] = []

@@ -144,7 +144,7 @@ def test_each_model_answers_once_with_the_runs_mapping_and_system_prompt(
         completion = make_completion("yes" if is_run else "no", is_truncated=not is_run)
         return nullcontext(SimpleNamespace(generate=lambda requests: enumerate([completion] * len(requests))))
 
-    monkeypatch.setattr("raylm.evaluation.measure.open_engine", open_engine)
+    monkeypatch.setattr("raylm.inference.launch.open_engine", open_engine)
     data = write_rows(tmp_path / "test.jsonl", [{"q": f"{row}?", "a": "yes"} for row in range(12)])
     config = {"model": run, "against": str(base), "data": data, "output": str(tmp_path / "evals")}
     result = raylm.evaluate(config, ["metrics=[exact_match,chrf]"])

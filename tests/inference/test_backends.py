@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -11,6 +12,7 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from raylm.config.inference import InferenceConfig, SamplingConfig
 from raylm.inference.backends.protocol import Engine, Refusal, Reply, Request
+from raylm.inference.backends.server_backend import ServerBackend
 from raylm.inference.launch import open_engine
 from raylm.inference.plan import GenerationLoad, plan_engines
 from tests.serving.lora.support import merged_model
@@ -87,6 +89,13 @@ def test_a_reply_is_the_same_in_a_batch_and_streamed(engine: Engine, case: str) 
     assert (completion.parsed.answer, completion.parsed.reasoning or "") == (answer, reasoning)
     assert completion.finish_reason == finish_reason
     assert list(engine.stream(request))[-1] == Reply(answer, reasoning, finish_reason)
+
+
+def test_an_answer_may_end_once_the_rest_is_not_needed(engine: Engine) -> None:
+    requests = [replace(ask("count"), answer_stop=[" 3"]), replace(ask("why"), answer_stop=["mm"])]
+    (_, counted), (_, explained) = sorted(engine.generate(requests))
+    assert counted.parsed.answer == ("1 2 3 4" if isinstance(engine, ServerBackend) else "1 2 3")
+    assert (explained.parsed.reasoning, explained.parsed.answer) == ("hmm", "so")
 
 
 @pytest.mark.parametrize("text", ["a b", "hello world, who"])

@@ -86,7 +86,7 @@ def test_two_models_need_room_on_one_device_or_their_own_gpus(
     tmp_path: Path, gpu: Gpu, count: int, in_process: bool, expected: bool
 ) -> None:
     configs = fit(describe_run(tmp_path, "Llama 8B", "qlora"), gpu, count)
-    assert can_load_together(configs, Hardware(gpu, (count,), (count,)), in_process=in_process) == expected
+    assert can_load_together(configs, Hardware(gpu, (count,), (count,)), uses_ray=not in_process) == expected
 
 
 def test_asking_for_vllm_does_not_load_an_fp32_export_that_cannot_fit(tmp_path: Path) -> None:

@@ -1,4 +1,4 @@
-"""Complete generations with Ray Data, from files to files, including kills and resuming."""
+"""Complete generations, from files to files, including kills and resuming."""
 
 import gzip
 import json
@@ -113,6 +113,7 @@ def test_an_interrupted_run_goes_on_and_a_finished_one_is_not_done_again(
 ) -> None:
     """The run is interrupted after the last batch, so that the next attempt needs no engine. Completions are assigned
     by the number of the row."""
+    monkeypatch.setattr("raylm.inference.generate.MAX_LOCAL_ROWS", ROWS)
     prompts = ["hello", "who are you?", "yes"]
     total = len(prompts) + rows_of(tmp_path / "data")
     output = tmp_path / "out.jsonl"
@@ -140,6 +141,29 @@ def test_an_interrupted_run_goes_on_and_a_finished_one_is_not_done_again(
     (tmp_path / "data" / "e.csv").write_text("id,question\nq1,no\n")
     with pytest.raises(RunDirError, match=r"e\.csv has changed in the input"):
         raylm.generate(config)
+
+
+def test_without_ray_each_row_is_saved_as_it_ends(
+    tiny_model_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raylm.inference.generate.connect_to_ray", None)
+    total = rows_of(tmp_path / "data")
+    config = settings(tiny_model_dir, tmp_path / "data", tmp_path / "whole.jsonl", engine={}, backend="transformers")
+    config |= {"max_tokens": 6, "stop": list("aeiou"), "n": 2, "batch_size": 32}
+    raylm.generate(config)
+    add = ResultLog.add
+
+    def add_and_die(self: ResultLog, batch: Any) -> None:
+        add(self, batch)
+        if self.totals.rows == 5:
+            raise KeyboardInterrupt
+
+    with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):
+        patch.setattr(ResultLog, "add", add_and_die)
+        raylm.generate(config, output=tmp_path / "resumed.jsonl")
+    result = raylm.generate(config, output=tmp_path / "resumed.jsonl")
+    assert (result.prompts, result.resumed) == (total, 5)
+    assert lines_of(tmp_path / "resumed.jsonl") == lines_of(tmp_path / "whole.jsonl")
 
 
 def test_what_is_wrong_is_said_before_an_engine_starts(asked_model_dir: Path, tmp_path: Path) -> None:
@@ -172,7 +196,7 @@ def test_what_is_wrong_is_said_before_an_engine_starts(asked_model_dir: Path, tm
 def test_a_killed_engine_is_replaced_and_no_row_is_lost(asked_model_dir: Path, tmp_path: Path) -> None:
     total = rows_of(tmp_path / "data")
     output = tmp_path / "out.jsonl"
-    process = start(settings(asked_model_dir, tmp_path / "data", output))
+    process = start(settings(asked_model_dir, tmp_path / "data", output, num_replicas=2))
     wait_for_rows(process, tmp_path / ".out.jsonl.raylm", 8)
     engines = [
         child

@@ -4,6 +4,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from transformers import LlamaConfig
 
 from raylm.config.inference import InferenceConfig
 from raylm.errors import ConfigError
@@ -20,23 +21,37 @@ def plan(model: Path, load: GenerationLoad, **settings: Any) -> EnginePlan:
 
 @pytest.mark.needs_vllm
 @pytest.mark.parametrize(
-    ("load", "settings", "backend", "in_process"),
+    ("load", "settings", "backend", "uses_ray"),
     [
-        (SMALL, {}, "transformers", True),
-        (SMALL, {"num_replicas": 2}, "transformers", False),
+        (SMALL, {}, "transformers", False),
+        (SMALL, {"num_replicas": 2}, "transformers", True),
         (LARGE, {}, "vllm", False),
+        (LARGE, {"num_replicas": 2}, "vllm", True),
+        (LARGE, {"engine": {"distributed_executor_backend": "ray"}}, "vllm", True),
         (GenerationLoad(32, 32 * 4096), {}, "vllm", False),
-        (LARGE, {"backend": "transformers"}, "transformers", True),
+        (LARGE, {"backend": "transformers"}, "transformers", False),
         (SMALL, {"engine": {"max_num_seqs": 4}}, "vllm", False),
         (SMALL, {"speculation": {"method": "ngram"}}, "vllm", False),
         (GenerationLoad(vllm_setting="logprobs"), {}, "vllm", False),
     ],
 )
 def test_the_backend_suits_the_job(
-    tiny_model_dir: Path, load: GenerationLoad, settings: dict[str, Any], backend: str, in_process: bool
+    tiny_model_dir: Path, load: GenerationLoad, settings: dict[str, Any], backend: str, uses_ray: bool
 ) -> None:
     planned = plan(tiny_model_dir, load, **settings)
-    assert (planned.config.backend, planned.in_process) == (backend, in_process)
+    assert (planned.config.backend, planned.uses_ray) == (backend, uses_ray)
+
+
+@pytest.mark.parametrize(
+    ("num_requests", "max_tokens", "use_gpu", "is_small"),
+    [(4, 1024, False, True), (12, 1024, False, False), (60, 64, False, True), (64, 1024, True, True)],
+)
+def test_a_few_long_answers_are_much_work_for_a_cpu(
+    tmp_path: Path, num_requests: int, max_tokens: int, use_gpu: bool, is_small: bool
+) -> None:
+    LlamaConfig(num_hidden_layers=2).save_pretrained(tmp_path)
+    load = GenerationLoad(num_requests, num_requests * max_tokens)
+    assert load.is_small(InferenceConfig(model=str(tmp_path), use_gpu=use_gpu)) == is_small
 
 
 def test_without_vllm_a_large_job_uses_transformers(tiny_model_dir: Path, monkeypatch: pytest.MonkeyPatch) -> None:

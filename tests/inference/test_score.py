@@ -13,7 +13,7 @@ from transformers import AutoModelForSequenceClassification, AutoTokenizer
 import raylm
 from raylm.errors import ColumnsError, ModelError
 from raylm.inference.result_log import ResultLog
-from raylm.inference.score import _parse_generated_row
+from raylm.inference.score_stage import _parse_generated_row
 from tests.data.support import bot, chat, user
 
 ROWS: list[dict[str, Any]] = [
@@ -62,6 +62,7 @@ def test_unknown_columns_stop_the_command(reward_model: Path, tmp_path: Path) ->
 def test_completions_of_each_format_get_their_scores_and_a_killed_call_resumes(
     reward_model: Path, tmp_path: Path, ray_cluster: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """It starts in this process, and continues on Ray Data."""
     data = tmp_path / "data.jsonl"
     output = tmp_path / "scores.jsonl"
     data.write_text("".join(json.dumps(row) + "\n" for row in ROWS))
@@ -78,6 +79,7 @@ def test_completions_of_each_format_get_their_scores_and_a_killed_call_resumes(
         raylm.score(config)
     monkeypatch.setattr(ResultLog, "add", add)
     assert not output.exists()
+    monkeypatch.setattr("raylm.inference.score.MAX_LOCAL_ROWS", 0)
     result = raylm.score(config)
     assert result.resumed == 8
     assert (result.rows, result.failed) == (len(ROWS), {"malformed": 1})
@@ -108,6 +110,7 @@ def test_a_batch_that_kills_its_actor_is_not_retried_forever(
             os._exit(1)
 
     monkeypatch.setattr("raylm.inference.score.ScoreStage", DyingStage)
+    monkeypatch.setattr("raylm.inference.score.MAX_LOCAL_ROWS", 0)
     data = tmp_path / "data.jsonl"
     data.write_text(json.dumps(ROWS[0]))
     with pytest.raises(ModelError) as caught:

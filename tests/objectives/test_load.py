@@ -14,7 +14,8 @@ from raylm.config.rollout import RewardConfig
 from raylm.config.score import ScoreConfig
 from raylm.config.shared import ModelConfig
 from raylm.errors import ConfigError, ModelError
-from raylm.inference.score import ScoreStage, _check_model, check_scoring
+from raylm.inference.score import _check_model, check_scoring
+from raylm.inference.score_stage import ScoreStage
 from raylm.models.load import load_model
 from raylm.objectives.build import make_module
 from raylm.objectives.load import freeze_model, load_checked

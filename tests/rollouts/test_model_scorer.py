@@ -14,7 +14,8 @@ from raylm.config.rollout import RewardConfig
 from raylm.config.score import ScoreConfig
 from raylm.data.detection.resolve import SourceFile
 from raylm.data.files.readers import RawRow
-from raylm.inference.score import ScoreStage, _check_model
+from raylm.inference.score import _check_model
+from raylm.inference.score_stage import ScoreStage
 from raylm.objectives.reward_scoring import RewardModel
 from raylm.objectives.roles import make_reward_model_use
 from raylm.rollouts.groups import RolloutGroup

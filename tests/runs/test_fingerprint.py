@@ -7,7 +7,6 @@ import shutil
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -190,9 +189,7 @@ def fingerprint_results(command: str, settings: dict[str, Any], monkeypatch: pyt
     monkeypatch.setattr(ResultLog, "__init__", stop)
     monkeypatch.setattr(CacheEntry, "__init__", stop_evaluation)
     if "judge.model" in settings:  # without any answers, the judge's entry is the first
-        monkeypatch.setattr(
-            "raylm.evaluation.run.Measurement", lambda *_: SimpleNamespace(run=lambda: {"rows-judged": []})
-        )
+        monkeypatch.setattr("raylm.evaluation.run.measure_models", lambda *_: [{"rows-judged": []}] * 2)
     run: Callable[..., Any] = getattr(raylm, command)
     with pytest.raises(_Opened) as opened:
         run(load_config(COMMAND_CONFIGS[command], settings))

@@ -27,6 +27,10 @@ class BatchSampler:
             torch.Generator(device).manual_seed(secrets.randbits(63) if seed is None else seed) for seed in seeds
         ]
 
+    def keep_rows(self, rows: Sequence[int]) -> None:
+        """Forgets the other rows, which have left the batch."""
+        self._generators = [self._generators[row] for row in rows]
+
     def __call__(self, input_ids: Tensor, scores: Tensor) -> Tensor:
         """Returns new scores (rows, vocab_size) in fp32, given the tokens so far (rows, tokens)."""
         sampling = self._sampling

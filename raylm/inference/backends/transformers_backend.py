@@ -1,6 +1,6 @@
 """Generates text with Transformers, which starts in seconds and can load a model as QLoRA trained it.
 
-Prompts of similar length run together in padded batches, and each batch takes as long as its longest completion.
+Prompts of similar length run together in padded batches, which a row leaves as soon as it has ended.
 """
 
 import sys
@@ -21,6 +21,7 @@ from raylm.config.inference import InferenceConfig
 from raylm.errors import DataError, ModelError, explain_non_finite, first_line
 from raylm.inference.backends.codec import EncodedPrompt, TextCodec, fit_prompt
 from raylm.inference.backends.protocol import Completion, Refusal, Reply, Request
+from raylm.inference.backends.row_dropping import can_drop_rows, continue_with_rows
 from raylm.inference.backends.sampler import BatchSampler
 from raylm.inference.backends.weights import load_network, prepare_device
 from raylm.models.load import check_max_seq_len, check_quantization, hide_transformers_warnings, load_model_config
@@ -74,6 +75,7 @@ class TransformersBackend:
         self._codec = TextCodec(config)
         self._device = prepare_device(config)
         self._network = load_network(config, self._device, self._codec.tokenizer)
+        self._drops_rows = not self._runs_own_code and can_drop_rows(self._network)
         self._max_batch_tokens = _MAX_BATCH_TOKENS[self._device.type]
         self._lock = threading.Lock()
         self._is_closed = threading.Event()
@@ -167,7 +169,7 @@ class TransformersBackend:
     def _can_batch(self, batch: Sequence[_PendingRequest]) -> bool:
         if self._hf_config.model_type in _UNBATCHED_TYPES:
             return False
-        num_columns = _count_columns(batch)  # a row's position keeps growing after it has ended
+        num_columns = _count_columns(batch)
         if num_columns > self._context or depends_on_batch(self._hf_config, num_columns):
             return False
         return len(batch) <= _MAX_BATCH_ROWS and len(batch) * num_columns <= self._max_batch_tokens
@@ -180,11 +182,13 @@ class TransformersBackend:
         """Generates until every row has ended. Passes on an OOM error if a smaller batch could avoid it."""
         outputs: list[list[int]] = [[] for _ in batch]
         has_ended = [False] * len(batch)
+        members = list(range(len(batch)))  # the positions in `batch` of the model's rows
 
         def record_tokens(input_ids: Tensor, scores: Tensor | None) -> Tensor:
             step = _Step(input_ids[:, -1].tolist())
-            for position, (row, token) in enumerate(zip(batch, step.last_tokens, strict=True)):
+            for position, token in zip(members, step.last_tokens, strict=True):
                 if not has_ended[position]:
+                    row = batch[position]
                     ids = outputs[position]
                     ids.append(token)
                     is_full = len(ids) == row.prompt.max_tokens
@@ -193,23 +197,34 @@ class TransformersBackend:
                         step.ended[position] = ids
             on_step(step)
             self._check_open()
-            return torch.tensor(has_ended, device=input_ids.device)
+            should_return = bool(step.ended) if self._drops_rows else all(has_ended)
+            return torch.full((len(members),), should_return, device=input_ids.device)
 
         self._check_open()
         if self._device.type == "cuda":
             torch.cuda.set_device(self._device)  # each thread has its own
-        inputs = batch[0].image_inputs or _pad_prompts([row.prompt.ids for row in batch])
+        prompts = batch[0].image_inputs or _pad_prompts([row.prompt.ids for row in batch])
+        inputs = {name: tensor.to(self._device) for name, tensor in prompts.items()}
         seeds = [row.request.sampling.seed for row in batch]
         sampler = BatchSampler(batch[0].request.sampling, seeds, inputs["input_ids"].shape[1], self._device)
-        max_tokens = max(row.prompt.max_tokens for row in batch)
+        settings = GenerationConfig(
+            do_sample=False, max_length=_count_columns(batch), use_cache=True, return_dict_in_generate=True
+        )
         try:
-            with explain_code_failure(self._config.model, self._runs_own_code):
-                self._network.generate(
-                    **{name: tensor.to(self._device) for name, tensor in inputs.items()},
-                    generation_config=GenerationConfig(do_sample=False, max_new_tokens=max_tokens, use_cache=True),
-                    logits_processor=LogitsProcessorList([self._check_logits, sampler]),
-                    stopping_criteria=StoppingCriteriaList([record_tokens]),
-                )
+            while True:
+                with explain_code_failure(self._config.model, self._runs_own_code):
+                    output = self._network.generate(
+                        **inputs,
+                        generation_config=settings,
+                        logits_processor=LogitsProcessorList([self._check_logits, sampler]),
+                        stopping_criteria=StoppingCriteriaList([record_tokens]),
+                    )
+                if all(has_ended):
+                    return
+                kept = [index for index, position in enumerate(members) if not has_ended[position]]
+                members[:] = [members[index] for index in kept]
+                sampler.keep_rows(kept)
+                inputs = continue_with_rows(self._network, output, inputs["attention_mask"], kept)
         except torch.OutOfMemoryError:
             if len(batch) > 1:
                 raise

@@ -1,11 +1,10 @@
 """Generates text with vLLM, which takes longer to start than Transformers, and is much faster on large jobs.
 
-It needs a process of its own, with the variables of `make_engine_environment`.
+It needs a process of its own, with the variables of `make_engine_environment`: a Ray actor, or vllm_process.py.
 """
 
 import os
 import secrets
-import weakref
 from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing
 from dataclasses import replace
@@ -40,7 +39,7 @@ class VllmBackend:
     """An `Engine` on a vLLM engine from `start_vllm`."""
 
     def __init__(self, config: InferenceConfig, loop: EngineLoop) -> None:
-        self._model = config.model
+        self._config = config
         self._loop = loop
         self._codec = TextCodec(config)
 
@@ -69,6 +68,23 @@ class VllmBackend:
         with closing(self._run({0: self._make_submission(request, prompt, streams=True)})) as outputs:
             yield from self._codec.stream(request, prompt.ids, _iterate_tokens(output for _, output in outputs))
 
+    def switch_model(self, config: InferenceConfig) -> None:
+        """Has the engine answer as another model, for which `can_share_engine` is true. No request may be running.
+
+        Raises:
+            ModelError: vLLM can't replace the weights, and the engine is no longer usable.
+        """
+        previous = self._config
+        self._loop.remove_adapter()
+        if (config.model, config.revision) != (previous.model, previous.revision):
+            folder = _locate_weights(config)
+            try:
+                self._loop.replace_weights(folder, config.revision)
+            except Exception as error:  # each architecture has its own loader
+                raise ModelError(config.model, f"vLLM can't swap in its weights: {first_line(error)}") from None
+        self._config = config
+        self._codec = TextCodec(config)
+
     def close(self) -> None:
         """Does nothing, since only the end of its process frees a vLLM engine."""
 
@@ -79,7 +95,9 @@ class VllmBackend:
         options = {
             **request.sampling.model_dump(mode="json", exclude_none=True),
             "max_tokens": prompt.max_tokens,
+            "stop": [*request.sampling.stop, *(() if streams else request.answer_stop)],
             "stop_token_ids": list(self._codec.end_token_ids),
+            "ignore_eos": True,  # vLLM only knows the end tokens of the model that it started with
             "logprobs": request.logprobs,
         }
         return Submission(inputs, make_sampling_params(options, request.structured_outputs, streams=streams))
@@ -87,9 +105,25 @@ class VllmBackend:
     def _complete(
         self, requests: Sequence[Request], submissions: Mapping[int, Submission]
     ) -> Generator[tuple[int, Completion | Refusal], None, None]:
+        repeated = {}
         with closing(self._run(submissions)) as outputs:
             for index, output in outputs:
-                yield index, output if isinstance(output, Refusal) else self._read_output(requests[index], output)
+                if isinstance(output, Refusal):
+                    yield index, output
+                elif self._has_stopped_in_thinking(requests[index], output):
+                    repeated[index] = replace(requests[index], answer_stop=())
+                else:
+                    yield index, self._read_output(requests[index], output)
+        if repeated:
+            indices = list(repeated)
+            yield from ((indices[position], result) for position, result in self.generate(list(repeated.values())))
+
+    def _has_stopped_in_thinking(self, request: Request, output: "RequestOutput") -> bool:
+        """vLLM looks for `answer_stop` in the whole text, although it only applies to the answer."""
+        (generated,) = output.outputs
+        if generated.stop_reason not in request.answer_stop:
+            return False
+        return self._codec.decode(request, output.prompt_token_ids, list(generated.token_ids)).finish_reason != "stop"
 
     def _run(
         self, submissions: Mapping[int, Submission]
@@ -100,11 +134,11 @@ class VllmBackend:
             raise
         except Exception as error:
             if is_about_nan_logits(error):
-                raise explain_non_finite(self._model, "fp16", "precision=fp32") from None
+                raise explain_non_finite(self._config.model, "fp16", "precision=fp32") from None
             if self._loop.has_lost_worker:
-                os._exit(1)  # Ray Data starts another actor, and repeats its batches
+                os._exit(1)  # like any other death, after which Ray Data starts another actor
             problem = f"its engine has stopped: {type(error).__name__}: {first_line(error)}"
-            raise ModelError(self._model, problem, "Run the same command again to resume.") from None
+            raise ModelError(self._config.model, problem, "Run the same command again to resume.") from None
 
     def _read_output(self, request: Request, output: "RequestOutput") -> Completion:
         (generated,) = output.outputs
@@ -122,8 +156,6 @@ def start_vllm(config: InferenceConfig) -> EngineLoop:
         ConfigError: vLLM doesn't know an `engine` argument.
         ModelError: vLLM isn't installed, or can't load the model.
     """
-    from raylm.models.files.weight_files import resolve_engine_folder  # imports PyTorch
-
     folder = resolve_model_folder(config.model)
     use_gpu = config.use_gpu is True
     files = fetch_model(folder, config.revision, weights=False)
@@ -136,7 +168,7 @@ def start_vllm(config: InferenceConfig) -> EngineLoop:
         options |= {"enable_lora": True, "max_loras": 1, "max_lora_rank": rank}
     load = partial(
         load_engine,
-        resolve_engine_folder(folder, {**config.engine, "revision": config.revision}),
+        _locate_weights(config),
         dtype=config.dtype,
         max_model_len=config.max_model_len,
         seed=secrets.randbits(31),  # for requests without their own
@@ -145,13 +177,18 @@ def start_vllm(config: InferenceConfig) -> EngineLoop:
     )
     if not adapter:
         return EngineLoop(lambda: load().llm_engine)
-    scratch = TemporaryDirectory(prefix="raylm-adapter-")
-    translated = translate_for_vllm(Path(adapter), Path(scratch.name), read_linear_shapes(files))
-    loop = EngineLoop(lambda: load().llm_engine, str(translated))
-    weakref.finalize(loop, scratch.cleanup)  # vLLM only reads the adapter at the first request
+    with TemporaryDirectory(prefix="raylm-adapter-") as scratch:
+        translated = translate_for_vllm(Path(adapter), Path(scratch), read_linear_shapes(files))
+        loop = EngineLoop(lambda: load().llm_engine, str(translated))
     # The plan can't check a Hub model that hasn't been downloaded.
     check_adapter_base(Path(adapter), sample_base(folder, config.revision), adapter)
     return loop
+
+
+def _locate_weights(config: InferenceConfig) -> str:
+    from raylm.models.files.weight_files import resolve_engine_folder  # imports PyTorch
+
+    return resolve_engine_folder(resolve_model_folder(config.model), {**config.engine, "revision": config.revision})
 
 
 def _iterate_tokens(outputs: Iterable["RequestOutput | Refusal"]) -> Iterator[int]:

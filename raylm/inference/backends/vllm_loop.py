@@ -34,10 +34,10 @@ class Submission:
 
 
 class EngineLoop:
-    """Runs a vLLM engine in a thread, optionally with the LoRA adapter in a folder."""
+    """Runs a vLLM engine in a thread, optionally with a LoRA adapter. Its model may only change while it's idle."""
 
     def __init__(self, load: Callable[[], "LLMEngine"], adapter: str | None = None) -> None:
-        """Waits until the thread has called `load`, and raises its error if it fails."""
+        """Waits until the thread has called `load` and read the `adapter` folder. Raises its error if it fails."""
         self._commands: SimpleQueue[Callable[[], None]] = SimpleQueue()
         self._running: dict[str, _Outputs] = {}
         self._failure: BaseException | None = None
@@ -50,6 +50,8 @@ class EngineLoop:
         threading.Thread(target=self._work, args=(load, loaded), name="engine", daemon=True).start()
         self._engine = loaded.result()
         self._lora_request = make_lora_request("adapter", 1, adapter) if adapter else None
+        if self._lora_request:
+            self._call(partial(self._engine.add_lora, self._lora_request))
 
     def run(
         self, submissions: Mapping[int, Submission]
@@ -76,6 +78,21 @@ class EngineLoop:
         finally:
             self._commands.put(partial(self._abort, list(keys)))
 
+    def remove_adapter(self) -> None:
+        """Has the base model answer from now on. vLLM keeps an adapter's cached prefixes apart."""
+        self._lora_request = None
+
+    def replace_weights(self, folder: str, revision: str | None) -> None:
+        """Loads the weights of a model with the same config, and forgets the cached prefixes.
+
+        Raises:
+            Exception: That has failed, and the engine refuses all further requests.
+        """
+        from raylm.engines.reloading import reload_from_files
+
+        self._call(partial(self._engine.collective_rpc, reload_from_files, args=(folder, revision)))
+        self._call(partial(self._engine.reset_prefix_cache, reset_running_requests=True))  # raises if it fails
+
     @property
     def max_model_len(self) -> int:
         """Maximum combined length of the prompt and completion, in tokens."""
@@ -86,6 +103,20 @@ class EngineLoop:
         """Whether the engine stopped because one of its worker processes died. Only vLLM's executor knows this."""
         core = getattr(self._engine.engine_core, "engine_core", None)
         return bool(getattr(getattr(core, "model_executor", None), "is_failed", False))
+
+    def _call(self, function: Callable[[], object]) -> None:
+        """Has the engine's thread call a function, and waits for it. An error stops the engine."""
+        done: Future[object] = Future()
+
+        def call() -> None:
+            try:
+                done.set_result(function())
+            except BaseException as error:
+                done.set_exception(error)
+                raise
+
+        self._commands.put(call)
+        done.result()
 
     def _work(self, load: Callable[[], "LLMEngine"], loaded: "Future[LLMEngine]") -> None:
         try:

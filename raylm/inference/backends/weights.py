@@ -10,6 +10,7 @@ import torch
 
 from raylm.cluster.gpus import list_avoided_gpus, read_visible_gpus
 from raylm.config.inference import InferenceConfig
+from raylm.config.score import ScoreConfig
 from raylm.engines.precision import choose_inference_precision
 from raylm.errors import ModelError
 from raylm.models.experts.products import use_grouped_products
@@ -34,9 +35,10 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 
-def prepare_device(config: InferenceConfig) -> torch.device:
+def prepare_device(config: InferenceConfig | ScoreConfig) -> torch.device:
     """Returns the CPU or the first free GPU. Raises ClusterError if `use_gpu` is set but no GPU is usable."""
-    torch.set_num_threads(min(torch.get_num_threads(), count_cores()))  # PyTorch ignores a container's quota
+    threads = min(torch.get_num_threads(), count_cores())  # PyTorch ignores a container's quota
+    torch.set_num_threads(config.num_cpus or threads)
     if config.use_gpu is True:
         check_gpu(config.model, "To run on the CPU, set use_gpu=false.")
     if not (config.use_gpu and has_usable_gpu()):

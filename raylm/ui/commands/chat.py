@@ -10,6 +10,7 @@ import logging
 import tempfile
 from collections.abc import Callable, Generator, Mapping
 from contextlib import ExitStack, closing, suppress
+from dataclasses import replace
 
 from raylm.cluster.connection import connect_to_ray
 from raylm.cluster.hardware import find_hardware
@@ -69,15 +70,20 @@ def _plan_comparison(spec: CommandSpec, config: InferenceConfig, run: EnginePlan
     return {spec.run_name: tuned, f"{derive_model_name(spec.base)} (base)": base}
 
 
+def _place_vllm_with_ray(plan: EnginePlan) -> EnginePlan:
+    """Without Ray, a run's engine and its base's would take the same GPU."""
+    return replace(plan, uses_ray=True) if plan.config.backend == "vllm" else plan
+
+
 class _ChatModels:
     """Models that reply with the first one's sampling defaults. If they don't fit together, they're loaded in turn."""
 
     def __init__(self, plans: Mapping[str, EnginePlan]) -> None:
-        self.plans = plans
-        first, *others = plans.values()
+        self.plans = {name: _place_vllm_with_ray(plan) for name, plan in plans.items()}
+        first, *others = self.plans.values()
         hardware = find_hardware(first.config.placement, use_gpu=bool(first.config.use_gpu))
         configs = [plan.config for plan in plans.values()]
-        self.takes_turns = bool(others) and not can_load_together(configs, hardware, in_process=first.in_process)
+        self.takes_turns = bool(others) and not can_load_together(configs, hardware, uses_ray=first.uses_ray)
         self._defaults = read_generation_defaults(first.config)
         turn = asyncio.Lock()
         self._locks = {name: turn if self.takes_turns else asyncio.Lock() for name in plans}
@@ -123,7 +129,7 @@ class _ChatModels:
                     delta = {"content": part.answer, "reasoning": part.reasoning}
                     yield {"choices": [{"delta": delta, "finish_reason": part.finish_reason}]}
         except Exception as error:
-            if isinstance(error, ModelError) and not self.plans[request.model].in_process:
+            if isinstance(error, ModelError) and self.plans[request.model].uses_ray:
                 self.unload()  # its actor may have died, so the next message starts a new one
             report = report_error(error)
             logger.error("%s", report, exc_info=report.kind == BUG)

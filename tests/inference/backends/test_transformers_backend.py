@@ -14,6 +14,7 @@ from raylm.errors import ModelError
 from raylm.inference.backends.protocol import Request
 from raylm.inference.backends.sampler import BatchSampler
 from raylm.inference.backends.transformers_backend import TransformersBackend
+from tests.support.architectures import save_tiny_model
 from tests.support.tiny_model import build_tokenizer
 
 PROMPTS = {"a": 9, "hello world, who are you?": 3, "yes yes": 6}
@@ -109,6 +110,17 @@ def test_a_row_arrives_before_its_batch_ends(engine: TransformersBackend) -> Non
         has_arrived.set()
         order.append(index)
     assert (order, waits) == ([1, 2, 0], [True] * 9)
+
+
+@pytest.mark.parametrize("model_type", ["llama", "gemma3_text", "qwen3_5", "granitemoehybrid", "mamba", "minimax"])
+def test_a_row_leaves_its_batch_without_changing_the_others(model_type: str, tmp_path: Path) -> None:
+    engine = TransformersBackend(InferenceConfig(model=str(save_tiny_model(model_type, tmp_path)), dtype="float32"))
+    requests = make_requests(seed=1, frequency_penalty=1)
+    alone = [generate(engine, [request])[0] for request in requests]
+    sizes = []
+    engine._network.lm_head.register_forward_pre_hook(lambda _, inputs: sizes.append(len(inputs[0])))
+    assert generate(engine, requests) == alone
+    assert sum(sizes) == (27 if model_type in ("mamba", "minimax") else sum(map(len, alone)))
 
 
 def test_closing_stops_a_forward_pass_between_layers(engine: TransformersBackend) -> None:

@@ -14,7 +14,7 @@ def test_a_weight_that_is_copied_without_its_loader_is_named(copied: str | None)
     """The tied output layer and the buffer are never loaded, and need not be."""
     from vllm.model_executor.model_loader.reload import initialize_layerwise_reload, record_metadata_for_reloading
 
-    from raylm.rollouts.weight_sync import check_reloaded
+    from raylm.engines.reloading import check_reloaded
 
     model = nn.Module()
     model.head = nn.Linear(2, 3, bias=False)

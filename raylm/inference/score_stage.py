@@ -1,0 +1,176 @@
+"""Finds the completions in batches of rows, and scores them with a reward model."""
+
+import math
+import time
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from functools import cache
+from typing import TYPE_CHECKING, Any
+
+import pyarrow as pa
+from pydantic import JsonValue
+
+from raylm.config.data import DataConfig
+from raylm.config.score import ScoreConfig
+from raylm.data.detection.resolve import SourceFile
+from raylm.data.files.readers import RawRow
+from raylm.data.formats.content import load_row, parse_container
+from raylm.data.formats.parse import ParsedRow
+from raylm.data.formats.reasoning import get_final_answer
+from raylm.data.formats.renaming import rename_columns
+from raylm.data.problems import RowProblem, as_row_problem
+from raylm.data.prompts import parse_completions
+from raylm.data.schema import build_conversation, format_as_text, load_json, parse_messages
+from raylm.errors import ModelError
+from raylm.inference.answers import ResultBatch
+from raylm.inference.batches import (
+    RowBatch,
+    decode_batches,
+    encode_batches,
+    make_stopped_batch,
+)
+
+if TYPE_CHECKING:
+    from raylm.objectives.roles import ModelUse
+
+_ANSWERED_COLUMNS = {"messages", "prompt", "system", "tools", "answer", "answers"}
+"""The columns that are scored in a dataset that has answers next to its prompts."""
+
+
+class ScoreStage:
+    """Scores batches of rows, in a Ray Data actor or in the driver."""
+
+    def __init__(self, config: ScoreConfig, use: "ModelUse", files: Sequence[SourceFile], use_gpu: bool) -> None:
+        import torch
+
+        from raylm.objectives.reward_scoring import RewardModel
+
+        data_config = DataConfig(
+            train=config.data,
+            template=config.template,
+            chat_template_kwargs=config.chat_template_kwargs,
+            role_map=config.role_map,
+        )
+        self._files = files
+        self._role_map = config.role_map
+        device = torch.device("cuda" if use_gpu else "cpu")
+        # Loads on first use, because Ray keeps only the text of an error in a constructor.
+        self._load_model = cache(lambda: RewardModel(use, data_config, files, device, config.precision))
+
+    def __call__(self, table: pa.Table) -> pa.Table:
+        """Adds scores to batches from `raylm.inference.batches`."""
+        try:
+            return encode_batches(self.score(batch) for batch in decode_batches(table))
+        except ModelError as error:
+            return encode_batches([make_stopped_batch(error)])
+
+    def score(self, batch: RowBatch) -> ResultBatch:
+        """Returns a batch's rows with their scores. Raises ModelError if the model can't be loaded or overflows."""
+        model = self._load_model()
+        start_time = time.monotonic()
+        rows = [self._tokenize_row(batch["file"], RawRow(*raw)) for raw in batch["rows"]]
+        sequences = [tokens for _, completions in rows if isinstance(completions, list) for tokens in completions]
+        scores = iter(model.score(sequences))
+        lines = []
+        failed = Counter[str]()
+        for row, completions in rows:
+            if isinstance(completions, RowProblem):
+                failed[completions.reason.value] += 1
+                lines.append({**row, "error": str(completions), "error_kind": completions.reason.value})
+                continue
+            values = [next(scores) for _ in completions]
+            if not all(map(math.isfinite, values)):
+                raise model.non_finite_error
+            if len(values) == 1:
+                lines.append({**row, "score": values[0]})
+            else:
+                lines.append({**row, "scores": values})
+        return {
+            "file": batch["file"],
+            "num_rows": batch["num_rows"],
+            "start": batch["start"],
+            "stop": batch["start"] + len(rows),
+            "rows": lines,
+            "failed": failed,
+            "cut_off": {},
+            "completions": len(sequences),
+            "prompt_tokens": sum(map(len, sequences)),
+            "tokens": 0,
+            "seconds": time.monotonic() - start_time,
+        }
+
+    def _tokenize_row(self, file: int, raw: RawRow) -> tuple[dict[str, Any], list[list[int]] | RowProblem]:
+        """Returns the parsed row, and the tokens of each completion or the problem with the row."""
+        row: JsonValue = {}
+        try:
+            if raw.text is None:
+                raise RowProblem(raw.problem)
+            row = load_json(raw.text)
+            if isinstance(row, dict):  # without the results of an earlier call
+                row = {key: value for key, value in row.items() if key not in ("score", "scores")}
+                failed = {"error", "error_kind"} <= row.keys() and row.get("completion", "") is not None
+                row = {key: value for key, value in row.items() if not (failed and key in ("error", "error_kind"))}
+            completions = _parse_row(raw, self._files[file], self._role_map)
+            model = self._load_model()
+            sequences = [model.encode(completion, file) for completion in completions]
+            if (length := max(map(len, sequences), default=0)) > model.max_seq_len:
+                raise RowProblem(f"has {length} tokens, more than max_seq_len={model.max_seq_len}.")
+            assert isinstance(row, dict)  # other rows cannot be parsed
+            return row, sequences
+        except Exception as error:
+            if not isinstance(row, dict):
+                row = {}
+            return row, as_row_problem(error)
+
+
+def _parse_row(raw: RawRow, file: SourceFile, role_map: Mapping[str, str]) -> list[ParsedRow]:
+    return parse_answered_row(raw, file) or parse_completions(raw, file, role_map)
+
+
+def parse_answered_row(raw: RawRow, file: SourceFile) -> list[ParsedRow]:
+    """Like `_parse_generated_row`, but a dataset with answers next to its prompts gets its `columns` and checks."""
+    row = load_row(raw.text or "", plain=file.options.plain)
+    if not isinstance(row, dict) or not {"messages", "prompt"} & row.keys():
+        return []
+    if "completion" in row or "completions" in row:  # raylm generate has checked its other columns
+        return _parse_generated_row(row)
+    ignored = tuple(row.keys() - _ANSWERED_COLUMNS)
+    chats = [replace(chat, ignored_columns=ignored) for chat in _parse_generated_row(rename_columns(row, file.columns))]
+    if chats:
+        file.check_late_content(chats[0], row)
+    return chats
+
+
+def _list_completions(row: dict[str, Any]) -> list[dict[str, Any]]:
+    """Returns the completions in a row of `raylm generate`, or in the column `answer` or `answers` of a dataset.
+
+    Returns none for a prompt-completion dataset, which also has the column `completion`, but is parsed as in training.
+    """
+    if "completion" in row and ("finish_reason" in row or "error_kind" in row):
+        return [row]
+    completions = row.get("completions")
+    if isinstance(completions, list) and all(isinstance(item, dict) and "completion" in item for item in completions):
+        return completions
+    answers = [row] if "answer" in row else parse_container(row.get("answers") or [])
+    listed = answers if isinstance(answers, list) else [answers]
+    lines = [answer if isinstance(answer, dict) else {"answer": answer} for answer in listed]
+    return [
+        {**line, "completion": None if line.get("answer") is None else format_as_text(line["answer"])} for line in lines
+    ]
+
+
+def _parse_generated_row(row: Any) -> list[ParsedRow]:
+    """Returns a conversation for each completion in a row of `raylm generate`, without thinking; none for other
+    rows."""
+    if not isinstance(row, dict) or not {"messages", "prompt"} & row.keys():
+        return []
+    texts = [get_final_answer(completion) for completion in _list_completions(row)]
+    if not texts:
+        return []
+    if None in texts:
+        raise RowProblem(f"has no completion: {row.get('error', 'no reason given')}")
+    prompt = row["messages"] if "messages" in row else row["prompt"]
+    history = parse_messages([{"role": "user", "content": prompt}] if isinstance(prompt, str) else prompt, {})
+    chats = [build_conversation([*history, {"role": "assistant", "content": text or ""}], row) for text in texts]
+    return [ParsedRow("conversation", chat, has_text_prompt=isinstance(prompt, str)) for chat in chats]
