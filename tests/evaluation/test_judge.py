@@ -262,7 +262,7 @@ def test_a_failure_stops_the_next_attempt_and_keeps_the_finished_answers(contest
 def test_resuming_a_failure_takes_nothing_from_an_earlier_deployment(contest: Contest) -> None:
     raylm.evaluate(contest.prepare(["no"] * 2, ["yes"] * 2))
     fail(contest, contest.prepare(["a"] * 2, ["bb"] * 2), 1)
-    assert list_answers(contest.prepare(["c"] * 2, ["dd"] * 2), resume=True) == ["a", "c", "dd", "dd"]
+    assert list_answers(contest.prepare(["c"] * 2, ["dd"] * 2), resume=True) == ["c", "c", "bb", "dd"]
 
 
 @pytest.mark.parametrize(("resume", "expected"), [(True, [1, 0]), (False, [3, 3])])

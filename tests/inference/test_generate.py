@@ -88,7 +88,7 @@ def wait_for_rows(process: subprocess.Popen[str], folder: Path, rows: int) -> No
 
 
 def lines_of(path: Path) -> list[dict[str, Any]]:
-    return [json.loads(line) for line in path.read_text().splitlines()]
+    return [json.loads(line) for line in path.read_bytes().splitlines()]
 
 
 def check(lines: list[dict[str, Any]]) -> None:
@@ -158,8 +158,8 @@ def test_without_ray_each_row_is_saved_as_it_ends(
         if self.totals.rows == 5:
             raise KeyboardInterrupt
 
-    with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):
-        patch.setattr(ResultLog, "add", add_and_die)
+    monkeypatch.setattr(ResultLog, "add", add_and_die)
+    with pytest.raises(KeyboardInterrupt):
         raylm.generate(config, output=tmp_path / "resumed.jsonl")
     result = raylm.generate(config, output=tmp_path / "resumed.jsonl")
     assert (result.prompts, result.resumed) == (total, 5)

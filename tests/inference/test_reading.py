@@ -134,7 +134,7 @@ def test_all_commands_give_the_trained_prompt(
     assert [token[0] for token in takewhile(lambda token: not token[2], row["tokens"])] == trained
 
     monkeypatch.setattr("raylm.inference.generate.open_engine", open_encoder)
-    monkeypatch.setattr("raylm.evaluation.measure.open_engine", open_encoder)
+    monkeypatch.setattr("raylm.inference.launch.open_engine", open_encoder)
     files = [file]
     if case in UNANSWERED:
         Path("new.csv").write_text(UNANSWERED[case])

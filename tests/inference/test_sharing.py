@@ -54,9 +54,9 @@ def edit_json(file: Path, **changes: Any) -> None:
 def test_only_the_weights_may_differ(
     tiny_model_dir: Path, tmp_path: Path, first: dict[str, Any], second: Any, expected: bool
 ) -> None:
-    def configure(name: str, config: Any = {}, added_token: str = "", model: str = "", **settings: Any) -> Any:
+    def configure(name: str, config: Any = None, added_token: str = "", model: str = "", **settings: Any) -> Any:
         folder = shutil.copytree(tiny_model_dir, tmp_path / name)
-        edit_json(folder / "config.json", **config)
+        edit_json(folder / "config.json", **config or {})
         if added_token:
             tokenizer = build_tokenizer()
             tokenizer.add_tokens([added_token])

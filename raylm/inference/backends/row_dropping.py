@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import Tensor
+from transformers import Cache
 
 from raylm.models.structure import unwrap_model
 
@@ -14,15 +15,15 @@ if TYPE_CHECKING:
     from transformers import PreTrainedModel
     from transformers.generation import GenerateDecoderOnlyOutput
 
-_OWN_CACHE_TYPES = ("minimax",)
-"""Their caches keep states that `reorder_cache` misses."""
 
-
-def can_drop_rows(network: "PreTrainedModel | PeftModel") -> bool:
+def can_continue(network: "PreTrainedModel | PeftModel") -> bool:
     """Returns whether `generate` can continue from this model's cache."""
-    model = unwrap_model(network)
-    takes_cache = "past_key_values" in inspect.signature(model.forward).parameters
-    return takes_cache and model.config.model_type not in _OWN_CACHE_TYPES
+    return "past_key_values" in inspect.signature(unwrap_model(network).forward).parameters
+
+
+def can_drop_rows(cache: Cache) -> bool:
+    """Returns False if a model has its own cache classes, since `reorder_cache` misses the extra states of some."""
+    return all(type(part).__module__ == Cache.__module__ for part in (cache, *cache.layers))
 
 
 def continue_with_rows(

@@ -21,7 +21,7 @@ from raylm.config.inference import InferenceConfig
 from raylm.errors import DataError, ModelError, explain_non_finite, first_line
 from raylm.inference.backends.codec import EncodedPrompt, TextCodec, fit_prompt
 from raylm.inference.backends.protocol import Completion, Refusal, Reply, Request
-from raylm.inference.backends.row_dropping import can_drop_rows, continue_with_rows
+from raylm.inference.backends.row_dropping import can_continue, can_drop_rows, continue_with_rows
 from raylm.inference.backends.sampler import BatchSampler
 from raylm.inference.backends.weights import load_network, prepare_device
 from raylm.models.load import check_max_seq_len, check_quantization, hide_transformers_warnings, load_model_config
@@ -75,7 +75,7 @@ class TransformersBackend:
         self._codec = TextCodec(config)
         self._device = prepare_device(config)
         self._network = load_network(config, self._device, self._codec.tokenizer)
-        self._drops_rows = not self._runs_own_code and can_drop_rows(self._network)
+        self._can_continue = not self._runs_own_code and can_continue(self._network)
         self._max_batch_tokens = _MAX_BATCH_TOKENS[self._device.type]
         self._lock = threading.Lock()
         self._is_closed = threading.Event()
@@ -197,7 +197,7 @@ class TransformersBackend:
                         step.ended[position] = ids
             on_step(step)
             self._check_open()
-            should_return = bool(step.ended) if self._drops_rows else all(has_ended)
+            should_return = bool(step.ended) if self._can_continue else all(has_ended)
             return torch.full((len(members),), should_return, device=input_ids.device)
 
         self._check_open()
@@ -221,7 +221,8 @@ class TransformersBackend:
                     )
                 if all(has_ended):
                     return
-                kept = [index for index, position in enumerate(members) if not has_ended[position]]
+                drops_rows = can_drop_rows(output.past_key_values)
+                kept = [index for index, position in enumerate(members) if not (drops_rows and has_ended[position])]
                 members[:] = [members[index] for index in kept]
                 sampler.keep_rows(kept)
                 inputs = continue_with_rows(self._network, output, inputs["attention_mask"], kept)

@@ -112,7 +112,7 @@ def test_a_row_arrives_before_its_batch_ends(engine: TransformersBackend) -> Non
     assert (order, waits) == ([1, 2, 0], [True] * 9)
 
 
-@pytest.mark.parametrize("model_type", ["llama", "gemma3_text", "qwen3_5", "granitemoehybrid", "mamba", "minimax"])
+@pytest.mark.parametrize("model_type", ["llama", "gemma3_text", "qwen3_5", "falcon_h1", "mamba", "minimax"])
 def test_a_row_leaves_its_batch_without_changing_the_others(model_type: str, tmp_path: Path) -> None:
     engine = TransformersBackend(InferenceConfig(model=str(save_tiny_model(model_type, tmp_path)), dtype="float32"))
     requests = make_requests(seed=1, frequency_penalty=1)
