@@ -116,7 +116,7 @@ def can_load_together(configs: Sequence[InferenceConfig], hardware: Hardware, *,
     """Returns whether planned models fit at the same time: on one device, or each on its own GPUs in a cluster."""
     if not (uses_ray and configs[-1].use_gpu):
         room = _measure_room(hardware, configs[-1], is_here=not uses_ray)
-        return sum(map(count_weight_bytes, configs)) <= _WEIGHT_SHARE * room
+        return sum(map(_count_weight_bytes, configs)) <= _WEIGHT_SHARE * room
     num_gpus = max(count_engine_gpus(config.engine) for config in configs)
     return sum(num_free // num_gpus for num_free in hardware.free_gpus) >= len(configs)
 
@@ -203,10 +203,10 @@ def _set_precision(
 
 
 def _measure(configs: list[InferenceConfig]) -> _Form:
-    return _Form(configs, max(map(count_weight_bytes, configs)))
+    return _Form(configs, max(map(_count_weight_bytes, configs)))
 
 
-def count_weight_bytes(config: InferenceConfig) -> float:
+def _count_weight_bytes(config: InferenceConfig) -> float:
     """Returns the size of a model in Transformers, which dequantizes its files."""
     from raylm.models.experts.quantized import list_expert_matrices
     from raylm.models.load import build_meta_model

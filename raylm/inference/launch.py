@@ -92,12 +92,9 @@ def open_engine(plan: EnginePlan, *, key_setting: str = "api_key_env") -> Iterat
             with closing(_RemoteEngine([actor_class.remote() for _ in range(config.num_replicas)])) as remote:
                 remote.load(config)
                 yield remote
-    elif config.backend == "vllm":
-        with closing(VllmProcess(_make_local_environment(config))) as process:
-            process.load(config)
-            yield process
     else:
-        with closing(load_backend(config, key_setting=key_setting)) as engine:
+        engine = _start_vllm_here(plan) if config.backend == "vllm" else load_backend(config, key_setting=key_setting)
+        with closing(engine):
             yield engine
 
 
@@ -180,6 +177,16 @@ def _plan_demand(config: InferenceConfig | ScoreConfig, nodes: Sequence[Node], n
 
 def _count_gpus(config: InferenceConfig | ScoreConfig) -> int:
     return count_engine_gpus(config.engine) if isinstance(config, InferenceConfig) else 1
+
+
+def _start_vllm_here(plan: EnginePlan) -> Engine:
+    try:
+        return VllmProcess(plan.config, _make_local_environment(plan.config))
+    except ModelError as error:
+        if not plan.may_use_transformers:
+            raise
+        logger.warning("%s: %s Using backend=transformers, which is slower.", error.where, error.problem)
+    return load_backend(plan.config.replace({"backend": "transformers"}))
 
 
 def _make_local_environment(config: InferenceConfig) -> dict[str, str]:

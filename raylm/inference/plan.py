@@ -14,12 +14,13 @@ from raylm.config.inference import InferenceConfig
 from raylm.config.rollout import AUTO_MAX_TOKENS
 from raylm.config.score import ScoreConfig
 from raylm.data.templates.resolve import PLAIN
+from raylm.engines.footprint import ModelFootprint, read_footprint
 from raylm.engines.installation import explain_missing_vllm
 from raylm.engines.speculative import make_draft_path_absolute
 from raylm.errors import ConfigError, ModelError
 from raylm.inference.backends.server_backend import select_body_options
 from raylm.inference.checks import check_engine, check_vllm_support
-from raylm.inference.fit import count_weight_bytes, explain_need_for_vllm, fit_models, fit_to_vllm
+from raylm.inference.fit import explain_need_for_vllm, fit_models, fit_to_vllm
 from raylm.models.files.download import parse_model_path
 from raylm.models.files.export_record import ExportRecord, find_record
 from raylm.models.files.folder import locate_model, read_config_json, resolve_model_folder
@@ -27,6 +28,7 @@ from raylm.models.files.hub_snapshot import resolve_commit
 from raylm.models.image_options import check_image_options
 from raylm.models.lora.base_model import check_named_base
 from raylm.models.resolved import ResolvedModel
+from raylm.models.rope import get_max_positions
 from raylm.runs.resolve import resolve_model, resolve_models
 from raylm.storage.absolute_paths import make_yaml_absolute
 from raylm.storage.paths import to_location
@@ -39,6 +41,7 @@ _MAX_SMALL_GPU_TOKENS = MAX_SMALL_REQUESTS * AUTO_MAX_TOKENS
 _MAX_SMALL_CPU_TOKENS = 4096
 _CPU_REFERENCE_BYTES = 2**29
 """On a CPU, vLLM saves time on every token. With a smaller model, it takes more tokens to repay its start."""
+_IS_LARGE = "the job is large"
 _SERVER_ONLY = ("api_key_env", "concurrency", "request_options")
 _FOR_SERVERS = (*_SERVER_ONLY, "model", "system", "chat_template_kwargs", "cluster_address")
 _RESERVED = ("model", "max_model_len", "dtype", "seed", "revision", "trust_remote_code")
@@ -68,7 +71,10 @@ class GenerationLoad:
             return False
         if model.use_gpu or self.num_tokens <= _MAX_SMALL_CPU_TOKENS:
             return True
-        return self.num_tokens * count_weight_bytes(model) <= _MAX_SMALL_CPU_TOKENS * _CPU_REFERENCE_BYTES
+        footprint = _read_full_footprint(model)
+        if footprint is None or footprint.count_cache_bytes(1) > model.kv_cache_gib * 2**30:
+            return True  # vLLM would shorten the context, and have room for few rows at a time
+        return self.num_tokens * footprint.weight_bytes <= _MAX_SMALL_CPU_TOKENS * _CPU_REFERENCE_BYTES
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,6 +99,11 @@ class EnginePlan:
         """The adapter's record, or else the model's. It's empty for a server."""
         files = self.config.adapter or self.config.model
         return find_record(files, self.config.revision) if self.model else ExportRecord()
+
+    @property
+    def may_use_transformers(self) -> bool:
+        """Whether vLLM was only chosen for its speed, on a CPU, where it runs fewer models than Transformers."""
+        return self.backend_reason == _IS_LARGE and not self.config.use_gpu
 
     def use_prompt(self, config: InferenceConfig) -> "EnginePlan":
         """Returns the plan with another config's system prompt, template and variables."""
@@ -173,6 +184,13 @@ def _plan_local_models(located: Sequence[EnginePlan], load: GenerationLoad) -> l
     return plans
 
 
+def _read_full_footprint(config: InferenceConfig) -> ModelFootprint | None:
+    """Returns what vLLM needs for the context that Transformers would offer."""
+    folder = resolve_model_folder(config.model)
+    context = config.max_model_len or get_max_positions(read_config_json(folder, config.revision))
+    return read_footprint(folder, {**config.engine_arguments, "dtype": config.dtype, "max_model_len": context})
+
+
 def _select_settings(config: InferenceConfig) -> InferenceConfig:
     """Returns the settings without the command's own, which workers don't need and which may hold secrets."""
     return InferenceConfig.model_construct(**{name: getattr(config, name) for name in InferenceConfig.model_fields})
@@ -244,4 +262,4 @@ def _choose_backend(configs: Sequence[InferenceConfig], load: GenerationLoad, *,
             check_vllm_support(config, is_here=is_here)
     except ModelError as error:
         return "transformers", f"vLLM can't run it: {error.where} {error.problem.rstrip('.')}"
-    return "vllm", "the job is large"
+    return "vllm", _IS_LARGE

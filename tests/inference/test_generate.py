@@ -161,6 +161,7 @@ def test_without_ray_each_row_is_saved_as_it_ends(
     monkeypatch.setattr(ResultLog, "add", add_and_die)
     with pytest.raises(KeyboardInterrupt):
         raylm.generate(config, output=tmp_path / "resumed.jsonl")
+    monkeypatch.setattr(ResultLog, "add", add)
     result = raylm.generate(config, output=tmp_path / "resumed.jsonl")
     assert (result.prompts, result.resumed) == (total, 5)
     assert lines_of(tmp_path / "resumed.jsonl") == lines_of(tmp_path / "whole.jsonl")

@@ -1,5 +1,9 @@
 """Which backend a job gets, and which files it loads."""
 
+import json
+import shutil
+import sys
+import tempfile
 from pathlib import Path
 from typing import Any
 
@@ -7,7 +11,9 @@ import pytest
 from transformers import LlamaConfig
 
 from raylm.config.inference import InferenceConfig
-from raylm.errors import ConfigError
+from raylm.errors import ConfigError, ModelError
+from raylm.inference.backends.transformers_backend import TransformersBackend
+from raylm.inference.launch import open_engine
 from raylm.inference.plan import EnginePlan, GenerationLoad, check_settings_apply, plan_engines
 from tests.serving.lora.support import build_adapter
 
@@ -43,20 +49,43 @@ def test_the_backend_suits_the_job(
 
 
 @pytest.mark.parametrize(
-    ("num_requests", "max_tokens", "use_gpu", "is_small"),
-    [(4, 1024, False, True), (12, 1024, False, False), (60, 64, False, True), (64, 1024, True, True)],
+    ("num_requests", "max_tokens", "settings", "is_small"),
+    [
+        (4, 1024, {}, True),
+        (12, 1024, {}, False),
+        (60, 64, {}, True),
+        (64, 1024, {"use_gpu": True}, True),
+        (12, 1024, {"kv_cache_gib": 0.1}, True),
+        (12, 1024, {"kv_cache_gib": 0.1, "max_model_len": 1024}, False),
+    ],
 )
 def test_a_few_long_answers_are_much_work_for_a_cpu(
-    tmp_path: Path, num_requests: int, max_tokens: int, use_gpu: bool, is_small: bool
+    tmp_path: Path, num_requests: int, max_tokens: int, settings: dict[str, Any], is_small: bool
 ) -> None:
     LlamaConfig(num_hidden_layers=2).save_pretrained(tmp_path)
+    header = json.dumps({"weight": {"dtype": "U8", "shape": [2**30], "data_offsets": [0, 2**30]}}).encode()
+    with (tmp_path / "model.safetensors").open("wb") as weights:  # a sparse file
+        weights.truncate(weights.write(len(header).to_bytes(8, "little") + header) + 2**30)
+    config = InferenceConfig.model_validate({"model": str(tmp_path), "dtype": "float32", "use_gpu": False, **settings})
     load = GenerationLoad(num_requests, num_requests * max_tokens)
-    assert load.is_small(InferenceConfig(model=str(tmp_path), use_gpu=use_gpu)) == is_small
+    assert load.is_small(config) == is_small
 
 
 def test_without_vllm_a_large_job_uses_transformers(tiny_model_dir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raylm.inference.plan.explain_missing_vllm", lambda: "It isn't installed.")
     assert plan(tiny_model_dir, LARGE).config.backend == "transformers"
+
+
+@pytest.mark.needs_vllm
+def test_a_model_that_vllm_fails_on_runs_on_transformers(
+    tiny_model_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(sys, "executable", shutil.which("false"))
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))  # for the log
+    with open_engine(plan(tiny_model_dir, LARGE)) as engine:
+        assert isinstance(engine, TransformersBackend)
+    with pytest.raises(ModelError, match="engine died"), open_engine(plan(tiny_model_dir, LARGE, backend="vllm")):
+        pass
 
 
 def test_both_sides_get_the_backend_that_one_of_them_needs(tiny_model_dir: Path, tmp_path: Path) -> None:

@@ -30,9 +30,9 @@ _Method = Literal["load", "switch_model", "generate", "stream"]
 class VllmProcess:
     """An `Engine` in a child process, which ends when it's closed or this process dies."""
 
-    def __init__(self, environment: Mapping[str, str]) -> None:
-        """Starts the process with these extra variables. It has no model until `load`."""
-        self._model = ""
+    def __init__(self, config: InferenceConfig, environment: Mapping[str, str]) -> None:
+        """Starts the process with these extra variables, and loads a planned model. Raises RaylmError if that fails."""
+        self._model = config.model
         self._keeps_log = False
         self._control, theirs = socket.socketpair()
         variables = {**os.environ, **environment, "PYTHONPATH": os.pathsep.join([*sys.path, os.getcwd()])}
@@ -47,11 +47,11 @@ class VllmProcess:
                 pass_fds=[theirs.fileno()],
                 start_new_session=True,  # Ctrl-C is the caller's to handle
             )
-
-    def load(self, config: InferenceConfig) -> None:
-        """Starts vLLM for a planned model. Raises RaylmError if it can't be loaded."""
-        self._model = config.model
-        list(self._call("load", config))
+        try:
+            list(self._call("load", config))
+        except BaseException:
+            self.close()
+            raise
 
     def switch_model(self, config: InferenceConfig) -> None:
         """See `VllmBackend.switch_model`."""
