@@ -94,7 +94,9 @@ def compute_speedup(script: str, quantity: str) -> float:
 def test_the_readmes_table_has_the_stored_speeds() -> None:
     commands = measure.stored_results()["whole_command"]["result"]
     seconds = [commands[f"LoRA, short rows: {tool}"]["CPU seconds"] for tool in ("LMFlow", "raylm on Ray Train")]
+    steps = measure.stored_results()["training_steps"]["result"]
     expected = [
+        *(steps[f"lora-alpaca: {peer}"]["raylm's speed"] for peer in ("TRL's defaults", "LMFlow's loop")),
         compute_speedup("whole_command", "CPU seconds, all lengths"),
         compute_speedup("whole_command", "CPU seconds, short rows"),
         seconds[0] / seconds[1],
