@@ -4,6 +4,7 @@ import json
 import shutil
 import signal
 from contextlib import closing
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -18,6 +19,7 @@ from raylm.inference.backends.protocol import Engine, Request
 from raylm.inference.launch import EngineSlot
 from raylm.inference.plan import GenerationLoad, plan_engines
 from raylm.inference.sharing import can_share_engine
+from tests.serving.lora.support import build_adapter
 from tests.support.processes import command_line
 from tests.support.tiny_model import build_tiny_model, build_tokenizer
 
@@ -103,3 +105,17 @@ def test_one_process_answers_as_each_model_in_turn(tmp_path: Path) -> None:
     log = next(Path(word.rstrip(".")) for word in raised.value.remedy.split() if "raylm-vllm-" in word)
     assert "vllm" in log.read_text().lower()
     log.unlink()
+
+
+@pytest.mark.slow
+@pytest.mark.needs_vllm
+def test_a_ray_actor_drops_its_adapter_to_answer_as_the_base(tmp_path: Path, ray_cluster: object) -> None:
+    base = build_tiny_model(tmp_path / "base", hidden_size=128)
+    adapter = build_adapter(tmp_path / "adapter", base, seed=0)
+    configs = [InferenceConfig(model=str(folder), backend="vllm", dtype="float32") for folder in (adapter, base)]
+    tuned, plain = (replace(plan, uses_ray=True) for plan in plan_engines(configs, GenerationLoad()))
+    with closing(EngineSlot()) as slot:
+        engine = slot.load(tuned)
+        assert generate(engine) != generate_with_transformers(base)
+        assert slot.load(plain) is engine
+        assert generate(engine) == generate_with_transformers(base)
