@@ -3,6 +3,7 @@
     python benchmarks/measure.py                        all that have no result for their arguments in RUNS
     python benchmarks/measure.py tokenizing gpu_fit     these; the page keeps the results of the others
     python benchmarks/measure.py training_steps --case fp32-gsm8k     some of its cases; the others keep their results
+    python benchmarks/measure.py commands --case chat --rounds 1      commands also takes its own options
     python benchmarks/measure.py --write                only the page and the chart
 
 Nothing else may run during a measurement. benchmarks/results has the last result of each script, with commit, date and
@@ -54,6 +55,7 @@ RUNS = {
     "lisa_memory": "--rounds 3 --steps 6 --interval-steps 1 --tokens 256",
     "sweep_vs_transformers": "--data DATA/llamafactory-demo/alpaca_en_demo.json --rounds 3 --lisa-rounds 1",
     "evaluation": "--data DATA/eval/llm-foundry --task arc_easy --rounds 3 --rows 60",
+    "commands": "--data DATA",  # each case records its own number of rounds
     "tokenizing": "--rounds 3 --rows 80000",
     "serve_overhead": "--rounds 3",
     "serve_startup": "--rounds 3",
@@ -130,12 +132,12 @@ from one short round, so they're noisy.
 """
 
 
-def measure(name: str, commit: str, cases: Sequence[str] = ()) -> bool:
+def measure(name: str, commit: str, cases: Sequence[str] = (), options: Sequence[str] = ()) -> bool:
     """Runs a script, or some of its cases, and stores the last line that it prints. Returns False if it fails."""
     arguments = [word.replace("DATA", DATA) for word in RUNS[name].split()]
     if cases:
         arguments += ["--case", *cases]
-    command = [sys.executable, f"benchmarks/{name}.py", *arguments]
+    command = [sys.executable, f"benchmarks/{name}.py", *arguments, *options]
     started = time.monotonic()
     print(*command[1:], flush=True)
     line = ""
@@ -160,9 +162,11 @@ def measure(name: str, commit: str, cases: Sequence[str] = ()) -> bool:
 
 def merge_results(old: dict[str, Any], new: dict[str, Any]) -> dict[str, Any]:
     """Returns a stored result in which some cases are replaced. It names the commits and machines of both."""
-    rounds = old["result"]["rounds"] | new["result"]["rounds"]
+    result = old["result"] | new["result"]
+    if "rounds" in result:
+        result["rounds"] = old["result"]["rounds"] | new["result"]["rounds"]
     origin = {key: " and ".join(dict.fromkeys([*old[key].split(" and "), new[key]])) for key in ("commit", "machine")}
-    return {**new, **origin, "result": {**old["result"], **new["result"], "rounds": rounds}}
+    return {**new, **origin, "result": result}
 
 
 def store_result(name: str, result: dict[str, Any]) -> None:
@@ -350,23 +354,25 @@ def main() -> None:
     """Runs the scripts one after the other. Exits with an error if one of them has failed."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("names", nargs="*", metavar="NAME", help=", ".join(RUNS))
-    parser.add_argument("--case", nargs="+", default=(), help="measure only these cases of training_steps")
+    parser.add_argument("--case", nargs="+", default=(), help="measure only these cases of training_steps or commands")
     parser.add_argument("--write", action="store_true", help="only write the page and the chart")
-    options = parser.parse_args()
+    options, others = parser.parse_known_args()
+    if others and options.names != ["commands"]:
+        parser.error(f"unknown option {others[0]}. Only commands takes options of its own.")
     if options.write:
         write_docs()
         return
     if unknown := sorted(set(options.names) - set(RUNS)):
         parser.error(f"unknown script {unknown[0]}. Use {', '.join(RUNS)}.")
-    if options.case and options.names != ["training_steps"]:
-        parser.error("only training_steps has cases. Name that script alone.")
+    if options.case and options.names not in (["training_steps"], ["commands"]):
+        parser.error("only training_steps and commands have cases. Name one of them alone.")
     commit = current_commit()
     names = options.names or list_unmeasured()
     if not DATA and (needing := [name for name in names if "DATA" in RUNS[name] or name in OPTIONAL_DATA]):
         parser.error(
             f"{' and '.join(needing)}: set RAYLM_SHARED to the folder with the datasets, or name other scripts."
         )
-    if failed := [name for name in names if not measure(name, commit, options.case)]:
+    if failed := [name for name in names if not measure(name, commit, options.case, others)]:
         raise SystemExit(f"failed: {', '.join(failed)}")
 
 

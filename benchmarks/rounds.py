@@ -45,14 +45,21 @@ class Program:
     keeps_memory: bool = False
 
 
-def take_turns(sides: Mapping[str, Callable[[], T]], num_rounds: int) -> dict[str, list[T]]:
+def take_turns(
+    sides: Mapping[str, Callable[[], T]], num_rounds: int, limits: Mapping[str, int] | None = None
+) -> dict[str, list[T]]:
     """Calls each side once per round, and returns its results in the order of the rounds.
 
     Every second round has the reverse order, so that a machine that becomes slower or faster favors no side.
+
+    Args:
+        limits: The number of rounds for sides that should have fewer.
     """
     results: dict[str, list[T]] = {name: [] for name in sides}
     for number in range(num_rounds):
         for name in reversed(results) if number % 2 else results:
+            if limits and number >= limits.get(name, num_rounds):
+                continue
             results[name].append(sides[name]())
             print(f"round {number + 1}, {name}: {results[name][-1]}", flush=True)
     return results

@@ -7,7 +7,7 @@ from dataclasses import replace
 from pathlib import Path
 from xml.etree import ElementTree
 
-from benchmarks import measure, model_rates
+from benchmarks import commands, measure, model_rates
 from benchmarks.charts import draw_comparisons
 from benchmarks.headlines import HEADLINES
 from benchmarks.rate_trials import CASES, Result, Store, choose_defaults
@@ -15,6 +15,8 @@ from benchmarks.steps.cases import CASES as STEP_CASES
 from benchmarks.steps.cases import draw_sample
 from benchmarks.steps.summary import FASTEST, Measurements, list_seconds, summarize_sides
 from benchmarks.sweep_vs_transformers import Sweep, summarize_checkpoints
+from benchmarks.timed_commands.cases import CASES as COMMAND_CASES
+from raylm.cli import parse
 from raylm.optim.learning_rate import choose_learning_rate
 
 
@@ -158,6 +160,26 @@ def test_measuring_some_cases_again_keeps_the_others() -> None:
     new = {"commit": "b", "machine": "m", "result": {"y": 2, "rounds": {"s, y": 2}}}
     result = {"x": 1, "y": 2, "rounds": {"s, x": 1, "s, y": 2}}
     assert measure.merge_results(old, new) == {"commit": "a and b", "machine": "m", "result": result}
+
+
+def test_commands_measured_at_different_times_share_one_table() -> None:
+    for case in COMMAND_CASES.values():
+        parse(case.command.split())
+    chat = {
+        commands.COMMAND: [commands.Timing(seconds, ["a", " b"]) for seconds in (1.0, 2.0, 9.0)],
+        commands.CALL: [commands.Timing(8.0, ["a"])],
+        commands.PLAIN: [commands.Timing(4.0, ["a", "b"])] * 3,
+    }
+    runs = {commands.COMMAND: [commands.Timing(1.0)], commands.BASELINE: [commands.Timing(3.0)]}
+    old, new = (
+        {"commit": "a", "machine": "m", "result": {name: commands.summarize_case(COMMAND_CASES[name], timings, commit)}}
+        for name, timings, commit in (("chat", chat, ""), ("runs", runs, "abc"))
+    )
+    [table] = measure.tables(measure.merge_results(old, new)["result"])
+    assert table[2:] == [
+        "| chat |  | Transformers | 4 | 2 | 8 | 2 | 0.5 |  | 50.0% | 3 (call: 1) |",
+        "| runs |  |  |  | 1 |  |  |  | 3.0 (abc) |  | 1 |",
+    ]
 
 
 def test_every_script_is_measured() -> None:
