@@ -25,6 +25,7 @@ from raylm.errors import DataError
 from raylm.storage.locks import work_folder
 from raylm.storage.urls import hide_secrets
 
+_CONVERTED_KINDS = ("text", "text2text", "conversation")
 _TEXT_ONLY = "To convert only the text, pass '{path: FILE, columns: {images: []}}' as the source."
 _OUTPUT_NAMES = re.compile(
     "id|file|row|prompt|messages|tools|turns|reference|completions?|full_completion|final_answer|finish_reason"
@@ -59,7 +60,9 @@ def convert_dataset(config: DataConfig, target: Path) -> int:
                 for file_row in file_rows:
                     if file_row.row is None:
                         raise DataError(file_row.where, file_row.problem)
-                    file.write(dump_json(_to_json_object(file_row.row, file_row.where)) + "\n")
+                    if file_row.row.kind not in _CONVERTED_KINDS:
+                        raise _explain_unconverted(file_row.row, file_row.where)
+                    file.write(dump_json(_to_json_object(file_row.row)) + "\n")
                     num_rows += 1
             (work_dir / target.name).replace(target)
     except OSError as error:
@@ -134,7 +137,9 @@ def _to_standalone_object(row: ParsedRow, path: str) -> dict[str, Any]:
         return {**row.fields, "messages": [_locate_images(message, path) for message in row.fields["messages"]]}
     if row.kind == "conversation" and (texts := row.find_prompt_and_completion()):
         return {"question": texts[0], "answer": texts[1]}  # unlike a message, it may already have the chat template
-    return _to_json_object(row, path)
+    if row.kind not in _CONVERTED_KINDS:
+        raise _explain_unconverted(row, path)
+    return _to_json_object(row)
 
 
 def _to_pair_object(row: ParsedRow, path: str) -> dict[str, Any]:
@@ -154,14 +159,16 @@ def _locate_images(message: Mapping[str, Any], path: str) -> dict[str, Any]:
     return as_content_parts({**message, "images": images})
 
 
-def _to_json_object(row: ParsedRow, where: str) -> dict[str, Any]:
+def _to_json_object(row: ParsedRow) -> dict[str, Any]:
     if row.kind == "text":
         values: dict[str, Any] = {"text": row.text} if row.add_eos else {"text": row.text, "add_eos": False}
         return {**values, "document_hash": row.document_hash} if row.document_hash else values
     if row.kind == "text2text":
         pair = {"input": row.text_pair[0], "output": row.text_pair[1]}
         return pair if row.may_be_chat else {"type": "text2text", **pair}
-    if row.kind != "conversation":
-        remedy = _TEXT_ONLY if row.kind == "image_text" else ""
-        raise DataError(where, f"is a row of kind {row.kind}, which cannot be converted yet.", remedy)
     return dict(row.fields)
+
+
+def _explain_unconverted(row: ParsedRow, where: str) -> DataError:
+    remedy = _TEXT_ONLY if row.kind == "image_text" else ""
+    return DataError(where, f"is a row of kind {row.kind}, which cannot be converted yet.", remedy)
