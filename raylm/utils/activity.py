@@ -5,6 +5,7 @@ and a Serve replica to the command that's waiting for it (serving/status.py).
 """
 
 import threading
+import time
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager, suppress
 from typing import TypeVar
@@ -33,12 +34,12 @@ def listen_to_activity(listener: Callable[[str], None]) -> Iterator[None]:
 
 
 def track(items: Collection[T], activity: str) -> Iterator[T]:
-    """Yields the items, and reports the percentage that's done."""
-    reported = None
+    """Yields the items, and reports the percentage that's done, at most once in POLL_S. A run stores every report."""
+    next_report = 0.0
     for index, item in enumerate(items):
-        if (percent := 100 * index // len(items)) != reported:
-            report_activity(f"{activity} {percent}%")
-            reported = percent
+        if time.monotonic() >= next_report:
+            report_activity(f"{activity} {100 * index // len(items)}%")
+            next_report = time.monotonic() + POLL_S
         yield item
     report_activity("")
 

@@ -262,7 +262,10 @@ def test_the_table_has_one_row_for_each_logged_step(tmp_path: Path) -> None:
     assert table.to_dict("list") == {"step": [0, 2, 4], "eval/loss": [4.0, 2.5, -1], "train/loss": [-1, 3.0, 2.0]}
 
 
-def test_an_activity_is_shown_until_it_ends_and_leaves_no_history(tmp_path: Path) -> None:
+def test_an_activity_is_shown_until_it_ends_and_leaves_no_history(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raylm.utils.activity.POLL_S", 0)
     progress = RunProgress(tmp_path)
     append_event(tmp_path, PhaseStart("loading the model"))
     with log_to_events(partial(append_event, tmp_path), rank=0, is_driver=True):

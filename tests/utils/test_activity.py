@@ -29,4 +29,4 @@ def test_a_worker_reports_loading_and_quantizing(tiny_model_dir: Path, tmp_path:
     reports: list[str] = []
     with listen_to_activity(reports.append):
         run_in_process(make_config(tiny_model_dir, tmp_path, "training.method=qlora", "training.max_steps=1"), Rows())
-    assert reports.index("loading weights 0%") < reports.index("quantizing 50%")
+    assert reports.index("loading weights 0%") < reports.index("quantizing 0%")
