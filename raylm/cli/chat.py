@@ -3,7 +3,7 @@
 import json
 from argparse import Namespace
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import closing
+from contextlib import ExitStack, closing
 from typing import TYPE_CHECKING, Any
 
 import raylm
@@ -11,6 +11,7 @@ from raylm.cli.arguments import Commands, add_command, add_settings
 from raylm.cli.output import write_answer
 from raylm.errors import ConfigError, RaylmError
 from raylm.storage.urls import hide_secrets
+from raylm.utils.garbage import freeze_imports
 from raylm.utils.silence import log_when_silent
 
 if TYPE_CHECKING:
@@ -40,7 +41,9 @@ def _chat(options: Namespace) -> None:
         raise ConfigError("--json", "needs a prompt.", "Add one in quotes, or remove --json.")
     config = load_config(ChatConfig, options.config, options.overrides)
     images = read_images(options.image or [], "--image")
-    with open_chat(config) as chat:
+    with ExitStack() as stack:
+        with freeze_imports("torch"):
+            chat = stack.enter_context(open_chat(config))
         if not options.prompts:
             chat_in_terminal(chat, images=images)
             return

@@ -82,6 +82,7 @@ def _parse_step(text: str) -> int | str:
     return text if text in ("best", "last") else int(text)
 
 
+@freeze_imports("torch")
 def _export(options: Namespace) -> None:
     publishes = options.gguf or options.push
     result: dict[str, Any] = {}

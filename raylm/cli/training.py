@@ -21,6 +21,7 @@ from raylm.sdk.training import read_if_stored, start_or_resume_sweep
 from raylm.storage.urls import hide_secrets, redact_secrets
 from raylm.utils.environment import set_default_variables
 from raylm.utils.formatting import format_command
+from raylm.utils.garbage import freeze_imports
 from raylm.utils.silence import log_when_silent
 
 _TRAIN_CONFIG = "raylm.config.train:TrainConfig"
@@ -115,6 +116,7 @@ def _suggest_command(options: Namespace, changes: Sequence[str]) -> str:
     return f"{label}:\n  {format_command(shown)}"
 
 
+@freeze_imports("torch", runs_user_code=True)
 def _plan(options: Namespace) -> int:
     plan = raylm.plan(
         options.config,

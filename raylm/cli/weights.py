@@ -10,6 +10,7 @@ from raylm.cli.arguments import Commands, StoreOnce, add_command, add_group, add
 from raylm.cli.output import show
 from raylm.errors import ConfigError
 from raylm.utils.formatting import format_percent, quote_argument
+from raylm.utils.garbage import freeze_imports
 
 
 def add_vocabulary(commands: Commands) -> None:
@@ -68,6 +69,7 @@ def _list_optimizers(options: Namespace) -> None:
     show(json.dumps(list_optimizers()) if options.json else "\n".join(format_optimizer_table()))
 
 
+@freeze_imports("torch")
 def _merge(options: Namespace) -> None:
     if options.others:
         remedy = "Merge the first, and pass the result as --base for the next (docs/exports.md#combine-two-adapters)."

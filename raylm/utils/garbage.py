@@ -10,6 +10,8 @@ import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+_NEVER = 2**30
+
 
 @contextmanager
 def pause_collection() -> Iterator[None]:
@@ -23,8 +25,8 @@ def pause_collection() -> Iterator[None]:
 
 @contextmanager
 def freeze_imports(module: str, *, runs_user_code: bool = False) -> Iterator[None]:
-    """Exempts everything that exists at the end of the block from garbage collection. Use it only in raylm's own
-    processes, and not around work that piles up garbage.
+    """Collects only young objects in the block, and exempts everything that exists at its end from garbage collection.
+    Use it only in raylm's own processes.
 
     Args:
         module: The heavy module that the block imports. If it's already imported, nothing changes.
@@ -34,9 +36,13 @@ def freeze_imports(module: str, *, runs_user_code: bool = False) -> Iterator[Non
     if module in sys.modules:
         yield
         return
-    with pause_collection():
+    young, middle, old = gc.get_threshold()
+    gc.set_threshold(young, middle, _NEVER)
+    try:
         yield
-        gc.freeze()
+    finally:
+        gc.set_threshold(young, middle, old)
+    gc.freeze()
     atexit.register(_unfreeze_if_needed, runs_user_code)
 
 

@@ -8,10 +8,11 @@ from raylm.utils.garbage import freeze_imports
 
 
 @pytest.mark.parametrize(("module", "collects"), [("absent", False), ("sys", True)])
-def test_the_collector_pauses_only_for_a_new_import_and_survives_an_error(module: str, collects: bool) -> None:
+def test_full_collections_pause_only_for_a_new_import_and_survive_an_error(module: str, collects: bool) -> None:
+    before = gc.get_threshold()
     with pytest.raises(ImportError, match=str(collects)), freeze_imports(module):
-        raise ImportError(gc.isenabled())
-    assert gc.isenabled()
+        raise ImportError(gc.get_threshold() == before)
+    assert gc.get_threshold() == before
 
 
 @pytest.mark.parametrize(
