@@ -9,9 +9,11 @@ its first token. A speed is the plain tool's seconds divided by raylm's, so abov
 raylm has its default settings (timed_commands/cases.py). The plain tools (timed_commands/plain.py) have theirs, except
 that they get raylm's precision and answer length, and vLLM gets raylm's eager mode and KV cache size. They do less in
 some cases: `evaluate` also computes both models' losses, `stats` finds loss masks and near duplicates, `preview` checks
-the first rows, and `export` and `merge` check the files that they write. The shared system prompt lists ten intents.
-It's shorter than a block of vLLM's prefix cache on a CPU, which `vllm.LLM` could change with `block_size`. `runs` lists
-500 runs of 2,000 steps.
+the first rows, and `export` and `merge` check the files that they write. `runs` lists 500 runs of 2,000 steps.
+
+Two of vLLM's defaults count against it here, and its users can change both. It keeps one core for its scheduler, unless
+`VLLM_CPU_OMP_THREADS_BIND=nobind` is set. And its CPU `block_size` is longer than the shared system prompt, which lists
+ten intents in 99 tokens, so it doesn't cache that prompt.
 
 "Same answers" is the lowest share of completions, verdicts, scores, rows or sampled weights that a side has in common
 with the plain tool. The last line of stdout is one JSON object.

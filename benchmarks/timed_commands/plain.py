@@ -121,4 +121,4 @@ def _write_rows(file: Path, rows: Iterable[Mapping[str, object]]) -> None:
 
 if __name__ == "__main__":
     functions = {each.__name__: each for each in (generate, evaluate, score, chat, preview, stats, convert, merge)}
-    functions[sys.argv[2]](sys.argv[1], *sys.argv[3:])  # type: ignore[operator]
+    functions[sys.argv[2]](sys.argv[1], *sys.argv[3:])
