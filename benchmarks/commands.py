@@ -7,13 +7,12 @@ data caches. The sides alternate, and seconds are medians of the wall clock unti
 its first token. A speed is the plain tool's seconds divided by raylm's, so above 1, raylm is faster.
 
 raylm has its default settings (timed_commands/cases.py). The plain tools (timed_commands/plain.py) have theirs, except
-that they get raylm's precision and answer length, and vLLM gets raylm's eager mode and KV cache size. They do less in
+that they get raylm's precision and answer length, and vLLM gets its eager mode, cache size and threads. They do less in
 some cases: `evaluate` also computes both models' losses, `stats` finds loss masks and near duplicates, `preview` checks
 the first rows, and `export` and `merge` check the files that they write. `runs` lists 500 runs of 2,000 steps.
 
-Two of vLLM's defaults count against it here, and its users can change both. It keeps one core for its scheduler, unless
-`VLLM_CPU_OMP_THREADS_BIND=nobind` is set. And its CPU `block_size` is longer than the shared system prompt, which lists
-ten intents in 99 tokens, so it doesn't cache that prompt.
+vLLM's default `block_size` on a CPU is longer than the shared system prompt, which lists ten intents in 99 tokens, so
+it doesn't cache that prompt. Its users can set the same size as raylm does.
 
 "Same answers" is the lowest share of completions, verdicts, scores, rows or sampled weights that a side has in common
 with the plain tool. The last line of stdout is one JSON object.

@@ -4,6 +4,7 @@ Each imports only what it needs, and writes its results where raylm does, under 
 """
 
 import json
+import os
 import sys
 from collections.abc import Iterable, Mapping
 from pathlib import Path
@@ -97,6 +98,7 @@ def merge(_: str, adapter: str, target: str) -> None:
 
 
 def _answer(dtype: str, model: str, chats: list[Chat], max_tokens: int) -> list[str]:
+    os.environ["VLLM_CPU_OMP_THREADS_BIND"] = "nobind"  # otherwise, it computes on one core fewer
     from vllm import LLM, SamplingParams
 
     engine = LLM(model, dtype=dtype, enforce_eager=True, kv_cache_memory_bytes=_KV_CACHE_BYTES)

@@ -10,6 +10,7 @@ import raylm
 from raylm.cli.arguments import Commands, StoreOnce, add_command, add_settings
 from raylm.cli.output import show
 from raylm.errors import ConfigError
+from raylm.utils.garbage import freeze_imports
 
 _FAIL_IF_HELP = "exit with code 3 if the new model is worse, or 4 if the comparison is inconclusive"
 
@@ -25,6 +26,7 @@ def add(commands: Commands) -> None:
     add_settings(evaluate, "raylm.config.evaluation:EvaluateConfig", raylm.evaluate)
 
 
+@freeze_imports("torch", runs_user_code=True)
 def _evaluate(options: Namespace) -> int:
     from raylm.config.evaluation import ComparisonConfig, EvaluateConfig
     from raylm.config.load import load_config

@@ -11,6 +11,7 @@ import raylm
 from raylm.cli.arguments import Commands, add_command, add_settings, format_override
 from raylm.cli.output import show, write_answer
 from raylm.errors import ConfigError
+from raylm.utils.garbage import freeze_imports
 
 
 def add(commands: Commands) -> None:
@@ -23,6 +24,7 @@ def add(commands: Commands) -> None:
     add_settings(score, "raylm.config.score:ScoreConfig", raylm.score)
 
 
+@freeze_imports("torch")
 def _score(options: Namespace) -> int:
     with contextlib.redirect_stdout(sys.stderr):
         result = raylm.score(options.config, options.overrides)
@@ -37,6 +39,7 @@ def _score(options: Namespace) -> int:
     return 3 if failed else 0
 
 
+@freeze_imports("torch")
 def _generate(options: Namespace) -> int:
     from raylm.config.generate import GenerateConfig
     from raylm.config.load import load_config

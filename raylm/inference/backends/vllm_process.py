@@ -23,6 +23,7 @@ from raylm.engines.vllm_engine import import_vllm
 from raylm.errors import ModelError, RaylmError
 from raylm.inference.backends.protocol import Completion, Refusal, Reply, Request
 from raylm.inference.backends.vllm_backend import VllmBackend, start_vllm
+from raylm.utils.garbage import freeze_imports
 
 _Method = Literal["load", "switch_model", "generate", "stream"]
 
@@ -122,8 +123,9 @@ class _Host:
 
     def _run(self, method: _Method, argument: Any) -> Generator[object, None, None]:
         if method == "load":
-            import_vllm()
-            self._backend = VllmBackend(argument, start_vllm(argument))
+            with freeze_imports("vllm"):
+                import_vllm()
+                self._backend = VllmBackend(argument, start_vllm(argument))
         elif method == "switch_model":
             self._backend.switch_model(argument)
         else:
