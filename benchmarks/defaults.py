@@ -29,7 +29,7 @@ import yaml
 sys.path.insert(0, str(Path(__file__).parents[1]))
 import benchmarks  # noqa: F401  (ignores running Ray clusters)
 import raylm
-from raylm.evaluation.report import TaskResult, build_results_table, format_metric
+from raylm.evaluation.comparison.report import TaskResult, build_results_table, format_metric
 from raylm.runs.attempts import read_attempts
 from raylm.storage.files import write_atomically
 

@@ -29,8 +29,8 @@ from benchmarks.rounds import NUM_ROUNDS, summarize_rounds, take_turns
 from raylm.config.data import EvalSourceConfig
 from raylm.config.evaluation import EvaluateConfig, TaskConfig
 from raylm.data.detection.resolve import list_files
-from raylm.evaluation.local_scorer import LocalScorer
-from raylm.evaluation.tasks import Question, read_questions
+from raylm.evaluation.measuring.local_scorer import LocalScorer
+from raylm.evaluation.questions.tasks import Question, read_questions
 from raylm.utils.device import has_usable_gpu
 
 BATCH_SIZES = (1, 8, 32)

@@ -42,8 +42,8 @@ from raylm.config.sweep import LEARNING_RATE_KEY, SweepConfig
 from raylm.config.trainer import LoraConfig
 from raylm.console.log_setup import set_up_logging
 from raylm.errors import RaylmError
+from raylm.evaluation.comparison.statistics import METRICS, Estimate, compare_paired, estimate_metric
 from raylm.evaluation.results import RowResult
-from raylm.evaluation.statistics import METRICS, Estimate, compare_paired, estimate_metric
 from raylm.storage.locks import lock_file
 from raylm.trainer.supervisor import TrialReport
 from raylm.tuning.sweep_dir import SweepDir

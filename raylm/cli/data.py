@@ -110,7 +110,7 @@ def _show_stats(options: Namespace) -> None:
     from raylm.cluster.connection import connect_when_needed
     from raylm.console.progress import show_phases
     from raylm.data.inspection.stats import compute_data_stats, format_data_stats
-    from raylm.evaluation.training_rows import read_task_rows
+    from raylm.evaluation.overlap.training_rows import read_task_rows
 
     config, dataset = _open_data(options)
     with contextlib.redirect_stdout(sys.stderr):  # lm-evaluation-harness prints

@@ -38,7 +38,7 @@ def _evaluate(options: Namespace) -> int:
             result = raylm.compare(*options.compare, **dict(load_config(ComparisonConfig, None, options.overrides)))
         else:
             config = load_config(EvaluateConfig, options.config, options.overrides)
-            from raylm.evaluation.candidates import locate_models
+            from raylm.evaluation.measuring.candidates import locate_models
 
             if options.fail_if and len(locate_models(config)) < 2:
                 raise ConfigError("--fail-if worse", "needs a model to compare with.", "Add --against MODEL.")

@@ -12,8 +12,14 @@ from raylm.cluster.connection import connect_when_needed
 from raylm.config.evaluation import ComparisonConfig, EvaluateConfig
 from raylm.data.dataset import Use, open_dataset
 from raylm.errors import ConfigError
-from raylm.evaluation.cache import open_cache
-from raylm.evaluation.candidates import (
+from raylm.evaluation.comparison.gate import Check, check_margins, check_results
+from raylm.evaluation.comparison.report import TaskResult, Unused, find_unused, format_results, summarize_results
+from raylm.evaluation.comparison.statistics import METRICS, check_metrics
+from raylm.evaluation.comparison.verdicts import Verdict
+from raylm.evaluation.display.mistakes import collect_answers, format_answers
+from raylm.evaluation.display.page import add_evaluation_to_run, write_evaluation_report
+from raylm.evaluation.measuring.cache import open_cache
+from raylm.evaluation.measuring.candidates import (
     Candidate,
     inspect_model,
     limit_answers,
@@ -21,26 +27,20 @@ from raylm.evaluation.candidates import (
     plan_candidates,
     share_prompts,
 )
-from raylm.evaluation.duplicates import (
+from raylm.evaluation.measuring.generative import check_patterns
+from raylm.evaluation.measuring.judge import Judge
+from raylm.evaluation.measuring.measure import measure_models
+from raylm.evaluation.overlap.duplicates import (
     DuplicateReport,
     collect_trained_ids,
     read_near_duplicates,
     store_near_duplicates,
     summarize_without_duplicates,
 )
-from raylm.evaluation.gate import Check, check_margins, check_results
-from raylm.evaluation.generative import check_patterns
-from raylm.evaluation.jobs import Job, add_digests, check_jobs, read_dataset_jobs, read_task_jobs
-from raylm.evaluation.judge import Judge
-from raylm.evaluation.measure import measure_models
-from raylm.evaluation.mistakes import collect_answers, format_answers
-from raylm.evaluation.page import add_evaluation_to_run, write_evaluation_report
-from raylm.evaluation.report import TaskResult, Unused, find_unused, format_results, summarize_results
+from raylm.evaluation.questions.jobs import Job, add_digests, check_jobs, read_dataset_jobs, read_task_jobs
+from raylm.evaluation.questions.tasks import load_tasks
 from raylm.evaluation.results import Results, label_folders, name_folder, read_results, write_results
 from raylm.evaluation.settings import add_exported_system, add_run_defaults, choose_output, mark_choosing_rows
-from raylm.evaluation.statistics import METRICS, check_metrics
-from raylm.evaluation.tasks import load_tasks
-from raylm.evaluation.verdicts import Verdict
 from raylm.inference.backends.client import strip_url_secrets
 from raylm.inference.launch import count_local_cpus
 from raylm.reports.answers import TaskAnswers

@@ -1,4 +1,4 @@
-"""An evaluation's answers, as the terminal, the reports and the web UI show them. evaluation/mistakes.py picks them."""
+"""An evaluation's answers, as the terminal, the reports and the web UI show them. evaluation/display/ picks them."""
 
 from dataclasses import dataclass, field
 from typing import Literal

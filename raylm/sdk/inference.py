@@ -251,7 +251,7 @@ def evaluate(
     loaded = load_with_objects(EvaluateConfig, config, overrides, keywords)
     if "output" in loaded.config.model_fields_set:
         check_outlasts_job(loaded.config.output, "output")
-    from raylm.evaluation.cache import locate_work_folder
+    from raylm.evaluation.measuring.cache import locate_work_folder
     from raylm.evaluation.run import check_evaluation, run_evaluation
 
     loaded.check_without_rows(check_evaluation)

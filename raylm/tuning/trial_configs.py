@@ -409,7 +409,7 @@ def _check_metric(metric: str, config: TrainConfig) -> None:
 
     known = list_run_metrics(config)
     if config.evaluation:
-        from raylm.evaluation.tasks import load_tasks
+        from raylm.evaluation.questions.tasks import load_tasks
 
         tasks = load_tasks(config.evaluation.tasks, folder=config.evaluation.task_data)
         known += [f"eval/{name}/accuracy" for name in tasks]

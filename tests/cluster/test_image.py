@@ -25,7 +25,7 @@ def test_the_users_keys_data_and_models_stay_out(folder: str) -> None:
 
 def test_the_package_is_complete() -> None:
     files = [str(path.relative_to(ROOT)) for path in ROOT.glob("raylm/**/[!.]*.*") if path.suffix != ".pyc"]
-    assert "raylm/evaluation/tasks.yaml" in files
+    assert "raylm/evaluation/questions/tasks.yaml" in files
     assert [file for file in files if not is_in_context(file)] == []
 
 

@@ -15,9 +15,9 @@ from raylm.data.files.readers import read_rows
 from raylm.data.problems import RowProblem, UnusedContent
 from raylm.data.prompts import NO_REWARDS, PromptParser, PromptUse
 from raylm.errors import DataError
-from raylm.evaluation.jobs import read_dataset_jobs
+from raylm.evaluation.questions.jobs import read_dataset_jobs
+from raylm.evaluation.questions.tasks import read_questions
 from raylm.evaluation.settings import _add_validation_set
-from raylm.evaluation.tasks import read_questions
 from raylm.inference.score_stage import _parse_row
 from tests.data.advice_support import CONTEXT, write
 from tests.support.workbooks import build_workbook

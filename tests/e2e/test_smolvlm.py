@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from PIL import Image, ImageDraw
 
-from raylm.evaluation.statistics import MIN_ROWS
+from raylm.evaluation.comparison.statistics import MIN_ROWS
 from tests.data.support import write_rows
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]

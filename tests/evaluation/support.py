@@ -8,7 +8,7 @@ from typing import Any
 
 from raylm.data.duplicates.search import NearDuplicates
 from raylm.data.formats.reasoning import split_reasoning
-from raylm.evaluation.duplicates import DUPLICATES_FILE
+from raylm.evaluation.overlap.duplicates import DUPLICATES_FILE
 from raylm.inference.backends.protocol import Completion
 from raylm.runs.run_dir import MARKER
 from tests.data.support import chat, write_rows

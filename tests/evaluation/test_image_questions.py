@@ -12,7 +12,7 @@ import raylm
 from raylm.config.evaluation import EvaluateConfig
 from raylm.data.formats.images import as_data_url
 from raylm.errors import DataError, ModelError
-from raylm.evaluation.jobs import read_dataset_jobs
+from raylm.evaluation.questions.jobs import read_dataset_jobs
 from tests.data.support import write_rows
 from tests.inference.backends.scripted_server import Reply, Script, answer, error, listing, serve_script
 

@@ -11,7 +11,7 @@ import pytest
 import raylm
 from raylm.cli import main
 from raylm.errors import ConfigError, DataError, ModelError
-from raylm.evaluation.cache import CacheEntry
+from raylm.evaluation.measuring.cache import CacheEntry
 from raylm.models.files.folder import read_json
 from raylm.runs.run_dir import MARKER
 from tests.support.conversations import WriteDataset

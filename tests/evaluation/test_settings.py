@@ -14,8 +14,8 @@ from raylm.config.load import dump_yaml, load_config
 from raylm.config.train import TrainConfig
 from raylm.data.prompts import get_reward_columns
 from raylm.errors import ConfigError
-from raylm.evaluation.generative import build_requests
-from raylm.evaluation.jobs import read_dataset_jobs
+from raylm.evaluation.measuring.generative import build_requests
+from raylm.evaluation.questions.jobs import read_dataset_jobs
 from raylm.evaluation.settings import add_run_defaults
 from raylm.exporting.checkpoint import record_settings
 from raylm.inference.backends.codec import TextCodec

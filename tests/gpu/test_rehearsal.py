@@ -417,8 +417,8 @@ def losses_of_rows(rank: int, world_size: int, model: Path, data: Path) -> list[
     """Returns the losses that `raylm evaluate` measures on the CPU and on the pretended GPU."""
     from raylm.config.evaluation import EvaluateConfig
     from raylm.data.detection.resolve import list_files
-    from raylm.evaluation.local_scorer import LocalScorer
-    from raylm.evaluation.tasks import read_source_rows
+    from raylm.evaluation.measuring.local_scorer import LocalScorer
+    from raylm.evaluation.questions.tasks import read_source_rows
     from tests.gpu.pretended import pretended_gpu
 
     config = EvaluateConfig.model_validate({"model": str(model), "data": [str(data)], "dtype": "bf16"})

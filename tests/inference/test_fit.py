@@ -10,7 +10,7 @@ from raylm.cluster.hardware import Gpu, Hardware
 from raylm.config.evaluation import EvaluateConfig
 from raylm.config.inference import InferenceConfig
 from raylm.errors import ModelError
-from raylm.evaluation.candidates import locate_models
+from raylm.evaluation.measuring.candidates import locate_models
 from raylm.inference.fit import can_load_together, fit_models, fit_to_vllm
 from raylm.inference.plan import GenerationLoad, plan_engines
 from raylm.models.files.export_record import ExportRecord

@@ -15,7 +15,7 @@ from raylm.config.serving import ModelArgs
 from raylm.config.shared import ModelConfig
 from raylm.engines.vllm_engine import make_engine_environment
 from raylm.errors import ModelError
-from raylm.evaluation.local_scorer import LocalScorer
+from raylm.evaluation.measuring.local_scorer import LocalScorer
 from raylm.inference.chat import free_chat_model
 from raylm.objectives.reward_scoring import RewardModel
 from raylm.objectives.roles import make_command_model_use

@@ -15,7 +15,7 @@ from raylm.config.serving import ModelArgs
 from raylm.config.shared import ModelConfig
 from raylm.engines.vllm_engine import make_model_options
 from raylm.errors import ConfigError
-from raylm.evaluation.candidates import locate_models
+from raylm.evaluation.measuring.candidates import locate_models
 from raylm.models.files.export_record import ExportRecord, read_record
 from raylm.models.image_options import check_image_options
 from raylm.models.tokenizer import read_image_settings

@@ -18,7 +18,7 @@ from raylm.config.base import BaseConfig
 from raylm.config.names import find_section, find_section_class, list_short_names, qualify_name
 from raylm.data.formats.parse import FORMATS
 from raylm.data.templates.presets import PRESETS
-from raylm.evaluation.tasks import _load_shipped_tasks
+from raylm.evaluation.questions.tasks import _load_shipped_tasks
 from raylm.optim.registry import OPTIMIZERS
 
 GUIDES = "\n".join(

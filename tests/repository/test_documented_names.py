@@ -19,7 +19,7 @@ from raylm.config.load import check_key
 from raylm.config.names import qualify_name
 from raylm.data.formats.parse import FORMATS
 from raylm.data.templates.presets import read_template
-from raylm.evaluation.tasks import _load_shipped_tasks
+from raylm.evaluation.questions.tasks import _load_shipped_tasks
 from raylm.optim.registry import get_optimizer_spec
 
 BROKEN: dict[tuple[str, str, str], str] = {}

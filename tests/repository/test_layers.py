@@ -73,9 +73,18 @@ TRAINING_STAGES = [
     ("planning",),
     ("run", "exports"),
 ]
+EVALUATION_STAGES = [
+    ("__init__", "results", "settings"),
+    ("kinds",),
+    ("comparison",),
+    ("questions",),
+    ("measuring", "overlap"),
+    ("display",),
+    ("run",),
+]
+STAGES = {"data": DATA_STAGES, "evaluation": EVALUATION_STAGES, "trainer": TRAINER_STAGES, "training": TRAINING_STAGES}
 STAGE = {
-    package: {name: stage for stage, names in enumerate(stages) for name in names}
-    for package, stages in (("data", DATA_STAGES), ("trainer", TRAINER_STAGES), ("training", TRAINING_STAGES))
+    package: {name: stage for stage, names in enumerate(stages) for name in names} for package, stages in STAGES.items()
 }
 
 

@@ -24,7 +24,7 @@ from raylm.config.train import TrainConfig
 from raylm.data.detection.resolve import SourceFile
 from raylm.data.files.readers import ReadOptions
 from raylm.errors import RunDirError
-from raylm.evaluation.cache import CacheEntry
+from raylm.evaluation.measuring.cache import CacheEntry
 from raylm.inference.answers import AnswerReader
 from raylm.inference.fingerprint import fingerprint_inference
 from raylm.inference.result_log import ResultLog

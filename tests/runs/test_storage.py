@@ -16,7 +16,7 @@ import raylm
 from raylm.data.duplicates.texts import ComparedRow, RowText
 from raylm.data.streaming.piece_tokenizer import PieceTokenizer
 from raylm.errors import CheckpointError, ModelError, RunDirError
-from raylm.evaluation.training_rows import EvaluatedRows, search_training_rows
+from raylm.evaluation.overlap.training_rows import EvaluatedRows, search_training_rows
 from raylm.models.resolved import Ancestor
 from raylm.reports.listing import summarize_run
 from raylm.runs.attempts import read_attempts

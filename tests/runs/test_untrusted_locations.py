@@ -13,7 +13,7 @@ import pytest
 import raylm
 from raylm.cli.entry import main
 from raylm.errors import ModelError, RaylmError, RunDirError
-from raylm.evaluation import page
+from raylm.evaluation.display import page
 from raylm.models.files.export_record import RECORD_FILE
 from raylm.reports.run_evaluation import read_run_evaluation
 from raylm.runs.attempts import ATTEMPTS_FILE

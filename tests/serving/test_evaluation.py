@@ -1,4 +1,4 @@
-"""Losses and tasks with choices on a real server, against the local scorer (evaluation/server_scorer.py)."""
+"""Losses and tasks with choices on a real server, against the local scorer (evaluation/measuring/server_scorer.py)."""
 
 import json
 import logging
@@ -12,7 +12,7 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 
 import raylm
 from raylm.errors import ConfigError, ServingError
-from raylm.evaluation.cache import CacheEntry
+from raylm.evaluation.measuring.cache import CacheEntry
 from raylm.evaluation.results import read_results
 from raylm.inference.backends.client import ApiClient
 from raylm.models.files.export_record import ExportRecord
@@ -147,7 +147,7 @@ def test_a_response_without_log_probabilities_is_an_error(
 
 
 def test_served_scores_are_only_reused_on_request(settings: dict[str, Any], monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raylm.evaluation.measure.BATCH_ROWS", 1)
+    monkeypatch.setattr("raylm.evaluation.measuring.measure.BATCH_ROWS", 1)
     settings |= {"max_rows": 2, "sample_completions": 0}
     add = CacheEntry.add
     starts = []

@@ -15,8 +15,8 @@ from raylm.data.files import selection
 from raylm.data.files.readers import read_rows
 from raylm.data.streaming.pieces import parse_piece
 from raylm.errors import DataError
-from raylm.evaluation.harness import read_task
-from raylm.evaluation.tasks import load_tasks
+from raylm.evaluation.questions.harness import read_task
+from raylm.evaluation.questions.tasks import load_tasks
 from raylm.storage import parquet_stream
 from raylm.storage.filesystem import format_path
 from raylm.storage.streams import open_random_access, read_version

@@ -11,8 +11,8 @@ import raylm
 from raylm.cli.entry import main
 from raylm.data.duplicates.texts import ComparedRow, RowText
 from raylm.errors import CheckpointError
-from raylm.evaluation.page import read_evaluation_report
-from raylm.evaluation.training_rows import EvaluatedRows, _search_run
+from raylm.evaluation.display.page import read_evaluation_report
+from raylm.evaluation.overlap.training_rows import EvaluatedRows, _search_run
 from raylm.reports.run_evaluation import read_run_evaluation
 from raylm.runs.attempts import read_attempts
 from raylm.runs.run_dir import RunDir

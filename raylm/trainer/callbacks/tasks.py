@@ -7,9 +7,9 @@ import torch
 from raylm.config.evaluation import EvaluateConfig, TaskConfig
 from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError, suggest_name
-from raylm.evaluation.harness import read_task
-from raylm.evaluation.local_scorer import LocalScorer
-from raylm.evaluation.tasks import Question, load_tasks
+from raylm.evaluation.measuring.local_scorer import LocalScorer
+from raylm.evaluation.questions.harness import read_task
+from raylm.evaluation.questions.tasks import Question, load_tasks
 from raylm.trainer.callbacks.base import Run
 from raylm.trainer.callbacks.evaluation import Evaluation
 from raylm.utils.keys import compute_key

@@ -17,7 +17,7 @@ from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.config.ui import UiConfig
 from raylm.errors import RaylmError
-from raylm.evaluation.statistics import MIN_ROWS
+from raylm.evaluation.comparison.statistics import MIN_ROWS
 from raylm.optim.registry import OPTIMIZERS
 from raylm.reports.pages.render import render
 from raylm.ui.fine_tuning.fields import LABELS, add_form_labels

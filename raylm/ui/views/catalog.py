@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Generic, Literal, TypeVar
 
 from raylm.errors import RaylmError
-from raylm.evaluation.page import REPORT_DATA_FILE, read_evaluation_report
+from raylm.evaluation.display.page import REPORT_DATA_FILE, read_evaluation_report
 from raylm.reports.curves import Series, read_series
 from raylm.reports.listing import RunSummary, summarize_run
 from raylm.runs.events import EVENTS_FILE

@@ -12,7 +12,7 @@ from pydantic_core import to_json
 
 from raylm.config.ui import UiConfig
 from raylm.errors import ConfigError, RaylmError, RunDirError
-from raylm.evaluation.page import TEMPLATE, read_evaluation_report
+from raylm.evaluation.display.page import TEMPLATE, read_evaluation_report
 from raylm.models.files.folder import derive_model_name
 from raylm.reports.curves import build_panels
 from raylm.reports.explain import explain_run

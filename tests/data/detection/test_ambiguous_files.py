@@ -15,7 +15,7 @@ from raylm.data.dataset import Use, open_dataset
 from raylm.data.detection.resolve import NUM_CHECKED_ROWS, list_files
 from raylm.data.problems import UnusedContent
 from raylm.errors import DataError
-from raylm.evaluation.jobs import read_dataset_jobs
+from raylm.evaluation.questions.jobs import read_dataset_jobs
 from raylm.inference.generate import check_generation
 from raylm.inference.generate_stage import build_prompt_parser
 from raylm.inference.score import _check_columns

@@ -30,7 +30,7 @@ from raylm.data.tokenization.raw_tables import read_files
 from raylm.data.tokenization.row_tokenizer import RowTokenizer
 from raylm.data.tokenization.source import TokenizerSource
 from raylm.errors import DataError
-from raylm.evaluation.jobs import read_dataset_jobs
+from raylm.evaluation.questions.jobs import read_dataset_jobs
 from raylm.training.resume.pins import HubPins
 from raylm.ui.new_run.first_rows import read_upload_start
 from tests.data.support import open_train

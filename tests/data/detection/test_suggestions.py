@@ -15,7 +15,7 @@ from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.config.vocabulary import VocabularyConfig
 from raylm.errors import ColumnsError
-from raylm.evaluation.jobs import read_dataset_jobs
+from raylm.evaluation.questions.jobs import read_dataset_jobs
 from raylm.exporting.vocabulary.extend import check_extension
 from raylm.inference.generate import check_generation
 from raylm.training.resolve import ResolvedRun, resolve

@@ -25,8 +25,8 @@ from raylm.data.prompts import NO_REWARDS
 from raylm.data.tokenization.raw_tables import build_raw_table
 from raylm.data.tokenization.source import TokenizerSource
 from raylm.errors import DataError
-from raylm.evaluation.jobs import read_dataset_jobs
-from raylm.evaluation.training_rows import convert_rows, search_training_rows
+from raylm.evaluation.overlap.training_rows import convert_rows, search_training_rows
+from raylm.evaluation.questions.jobs import read_dataset_jobs
 from raylm.runs.resolve import resolve_model
 from raylm.runs.run_dir import HELD_OUT_FILE
 from raylm.training.data.datasets import prepare_data

@@ -20,7 +20,7 @@ from raylm.data.detection.resolve import list_files, name_files
 from raylm.data.files.readers import read_rows
 from raylm.data.snapshots.objects import load_with_objects
 from raylm.errors import ConfigError, DataError
-from raylm.evaluation.tasks import load_tasks
+from raylm.evaluation.questions.tasks import load_tasks
 from tests.data.remote_support import put, read, values_of
 from tests.data.support import iterate_rows
 from tests.support.http_server import serve_http

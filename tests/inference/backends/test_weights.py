@@ -11,7 +11,7 @@ from raylm.config.inference import InferenceConfig
 from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.data.batching.batch import collate
-from raylm.evaluation.local_scorer import LocalScorer
+from raylm.evaluation.measuring.local_scorer import LocalScorer
 from raylm.exporting.save import export_adapter
 from raylm.inference.backends.weights import load_network
 from raylm.objectives.build import make_module

@@ -1,0 +1,1 @@
+"""Turns two models' results into scores, intervals and verdicts."""

@@ -1,0 +1,1 @@
+"""Shows an evaluation's answers, in a terminal and in its report."""

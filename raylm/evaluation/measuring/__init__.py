@@ -1,0 +1,1 @@
+"""Runs the models on the jobs, and grades each row."""

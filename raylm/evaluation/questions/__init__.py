@@ -1,0 +1,1 @@
+"""Reads tasks and datasets into an evaluation's jobs."""

@@ -1,0 +1,384 @@
+"""Reads an evaluation's tasks and datasets before any model is loaded."""
+
+import logging
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+from raylm.config.data import DataConfig, EvalSourceConfig
+from raylm.config.evaluation import ANSWER_METRICS, EvaluateConfig, TaskConfig
+from raylm.config.objective import LABELED, PAIRS, PROMPTS, SUPERVISED
+from raylm.config.rollout import RewardSources, RolloutConfig
+from raylm.data.dataset import FileDataset, Use, open_dataset
+from raylm.data.detection.resolve import SourceFile
+from raylm.data.detection.rows import FileRow
+from raylm.data.duplicates.texts import read_row_text
+from raylm.data.files.readers import format_position
+from raylm.data.formats.hashes import SplitHashes, hash_row
+from raylm.data.problems import BARE_ROWS, ERROR_REASONS, UnusedContent
+from raylm.data.prompts import NO_REWARDS, PromptUse, check_prompt_columns, is_trained_bare
+from raylm.data.schema import MESSAGE_LISTS
+from raylm.data.templates.resolve import AUTO, PLAIN, applies_to_text2text
+from raylm.data.tokenization.source import TokenizerSource
+from raylm.engines.tool_parsers import lacks_chat_template, read_own_template
+from raylm.errors import ConfigError, DataError
+from raylm.evaluation.comparison.gate import check_margins
+from raylm.evaluation.comparison.statistics import METRICS, check_metrics
+from raylm.evaluation.kinds.labels import are_labels
+from raylm.evaluation.questions.groups import group_rows
+from raylm.evaluation.questions.harness import read_task
+from raylm.evaluation.questions.tasks import (
+    DATASET_PROMPT,
+    Question,
+    SourceRow,
+    build_dataset_questions,
+    digest_images,
+    load_tasks,
+    read_source_rows,
+    spread_rows,
+)
+from raylm.evaluation.results import ANSWERED, JUDGED, RowResult
+from raylm.models.tokenizer import load_tokenizer
+from raylm.runs.resolve import resolve_models
+from raylm.storage.absolute_paths import make_path_absolute
+from raylm.storage.filesystem import format_path
+from raylm.utils.keys import compute_key
+
+logger = logging.getLogger(__name__)
+
+_LABEL_SAMPLE_ROWS = 500
+"""Enough rows to recognize labels, and to tell whether a model guesses them."""
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Job:
+    """A task or dataset to evaluate.
+
+    Attributes:
+        rows: A Question for each row of a task, or a SourceRow for each row of a dataset.
+        task: None for a dataset whose own text is scored.
+        source_rows: The rows of a dataset, whose `file` is an index into `files`. Empty for a task.
+        digests: Row id -> a digest of its content. Two results are compared only if they have the same one.
+        groups: Row id -> the `group` and `is_divided` of its results.
+        has_labels: Whether the references are labels (labels.py).
+        has_short_answers: Whether only answers that equal their reference count, and `max_tokens` was set to fit them.
+    """
+
+    name: str
+    files: Sequence[SourceFile]
+    rows: Sequence[Any]
+    task: TaskConfig | None = None
+    source_rows: Sequence[SourceRow] = ()
+    digests: Mapping[int, str] = field(default_factory=dict)
+    groups: Mapping[int, RowResult] = field(default_factory=dict)
+    is_judged: bool = False
+    has_labels: bool = False
+    has_short_answers: bool = False
+
+    @property
+    def ids(self) -> list[int]:
+        """The id of each row."""
+        return list(self.digests)
+
+    @property
+    def is_generative(self) -> bool:
+        """Whether the model generates a completion instead of choosing an answer."""
+        return self.task is not None and self.task.choices is None
+
+    @property
+    def image_digests(self) -> dict[int, tuple[str, ...]]:
+        """Question id -> its images' hashes, if it has any. Requests only name the files, whose content can change."""
+        questions = self.rows if self.task else ()
+        return {question.id: question.image_digests for question in questions if question.image_digests}
+
+    @property
+    def has_pairs(self) -> bool:
+        """Whether the rows are preference pairs to rank."""
+        return self.task is None and self.rows[0].is_pair
+
+    @property
+    def metrics(self) -> Sequence[str]:
+        """The metrics that its results will have."""
+        if self.is_judged:
+            return ["win_rate"]
+        if self.task and self.task.rewards:
+            return ["reward"]
+        if self.is_generative:
+            return ANSWER_METRICS if self.source_rows else ["accuracy"]
+        losses = [name for name, metric in METRICS.items() if metric.value == "nats"]
+        return ["accuracy", *losses] if self.task or self.has_pairs else losses
+
+    @property
+    def source(self) -> str:
+        """A digest of where its rows and rewards come from, which tells it apart from other jobs with its name."""
+        paths = [
+            *(file.path for file in self.files),
+            *(reward.path for reward in (self.task.rewards if self.task else ())),
+        ]
+        return compute_key([make_path_absolute(path) for path in paths])
+
+    def compute_scoring_key(self, config: EvaluateConfig) -> str:
+        """Returns a digest of what the rows' log-likelihoods depend on, apart from the model."""
+        if self.task:
+            return compute_key(self.digests, config.tokenizer, self.task.chat, self.task.per_character)
+        formats = [(self.files[row.file].format, row.raw.format) for row in self.source_rows]
+        settings = {"tokenizer", "role_map", "plain_values", "loss_on", "allow_special_tokens"}
+        sampled = [row.number for row in self.rows if row.is_sampled]
+        return compute_key(self.digests, formats, sampled, config.model_dump(include=settings))
+
+
+def list_dataset_files(jobs: Iterable[Job]) -> list[SourceFile]:
+    """Returns the files that scored dataset rows refer to."""
+    return [file for job in jobs if job.task is None for file in job.files]
+
+
+def has_chat_task(jobs: Iterable[Job]) -> bool:
+    """Returns whether a task needs the chat template."""
+    return any(job.task and job.task.chat for job in jobs)
+
+
+def read_task_jobs(config: EvaluateConfig) -> list[Job]:
+    """Reads all tasks. Raises RaylmError for unknown tasks, missing files and rows that do not fit."""
+    jobs = []
+    for name, task in load_tasks(config.tasks, config.suite, config.task_data).items():
+        task, files, questions = read_task(name, resolve_models(task), config.task_data, config.max_rows)
+        has_labels = task.choices is None and are_labels((each.group, each.reference) for each in questions)
+        jobs.append(Job(name, files, questions, task, has_labels=has_labels))
+    return jobs
+
+
+def read_dataset_jobs(config: EvaluateConfig, folder: str | None = None, model: str | None = None) -> list[Job]:
+    """Reads all datasets.
+
+    Args:
+        folder: The model's tokenizer. Without it, it's assumed to have a chat template.
+        model: Its weights, or an adapter's base. Without them, it's assumed to accept images.
+
+    Raises:
+        RaylmError: For missing files and rows that do not fit.
+    """
+    jobs = []
+    num_files = 0
+    has_only_prompts = bool(config.rewards) or not (config.scores_rows or config.scores_answers)
+    use = Use.PROMPTS if has_only_prompts else Use.EXAMPLES
+    weights = TokenizerSource(model, model, config.revision) if model else None
+    for source in config.data:
+        dataset = open_dataset([source], use, "the data setting", config=_as_dataset(config, ()).config, model=weights)
+        dataset.log_layouts()
+        files = dataset.files
+        if has_only_prompts and not config.rewards:
+            check_prompt_columns(files, config.role_map, NO_REWARDS)
+        else:
+            dataset.check_columns(PROMPTS if has_only_prompts else SUPERVISED)
+        all_rows = read_source_rows(files, None)
+        source_rows = spread_rows(all_rows, config.max_rows)
+        if not has_only_prompts:
+            _check_late_content(dataset, source_rows)
+        first = None if config.rewards else _read_first_row(config, files, is_needed=not has_only_prompts)
+        is_plain = _is_bare(first, config.template, folder)
+        if is_plain and config.template not in (AUTO, PLAIN):
+            logger.warning("%s: template isn't used, because %s", format_path(source.path), BARE_ROWS)
+        is_pair = first is not None and first.row_kind == PAIRS
+        answer_config = config.replace({"template": PLAIN}) if is_plain else config
+        # A few rows from many classes share no references, so the rest of the file helps to decide.
+        sample = spread_rows(all_rows, config.max_rows and max(config.max_rows, _LABEL_SAMPLE_ROWS))
+        questions = _read_questions(answer_config, files, sample)
+        has_labels = not is_pair and are_labels((question.group, question.reference) for question in questions)
+        if config.rewards or config.scores_answers or config.judge:
+            jobs += _list_generative_jobs(answer_config, source, files, source_rows, has_labels=has_labels)
+        elif has_labels:  # a loss can't show that a model only guesses
+            asked = spread_rows(source_rows, _LABEL_SAMPLE_ROWS if config.metrics else None)
+            ids = {question.id for question in _read_questions(answer_config, files, asked) if question.reference}
+            if answerable := [row for row in asked if row.number in ids]:
+                jobs += _list_generative_jobs(answer_config, source, files, answerable, has_labels=True)
+        if not config.scores_rows:
+            continue
+        # The tokenizer of the rows knows the files of all datasets.
+        rows = [replace(row, file=row.file + num_files, is_pair=is_pair) for row in source_rows]
+        has_answers = any(job.name == source.metric_name + ANSWERED for job in jobs)
+        num_samples = 0 if has_answers else min(config.sample_completions, len(rows))
+        for index in (number * len(rows) // num_samples for number in range(num_samples)):
+            rows[index] = replace(rows[index], is_sampled=True)
+        num_files += len(files)
+        is_asked_for = has_answers and config.metrics and not (config.rewards or config.scores_answers or config.judge)
+        position = len(jobs) - 1 if is_asked_for else len(jobs)  # before the check for guessing, which wasn't
+        jobs.insert(position, Job(source.metric_name, files, rows, source_rows=source_rows))
+    return jobs
+
+
+def check_jobs(config: EvaluateConfig, jobs: Sequence[Job]) -> None:
+    """Raises RaylmError for metrics and rewards that cannot be used, and for two jobs with the same name."""
+    check_metrics(config.metrics, {metric for job in jobs for metric in job.metrics})
+    defaults = {job.metrics[0] for job in jobs}
+    if "loss" in defaults and not config.metrics:
+        defaults |= {"perplexity", "loss_per_byte"}  # the latter if the tokenizers turn out to differ
+    check_margins(config.margin, {*config.metrics, *defaults})
+    for job in jobs:
+        if job.task and job.task.rewards:
+            use = _check_task_rewards(job.task.rewards, job.rows[0].row, has_server=config.has_server)
+            if job.task.data in config.data:  # the prompt of a declared task names its columns
+                check_prompt_columns(job.files, config.role_map, use)
+    names = [job.name for job in jobs]
+    for name in names:
+        if names.count(name) > 1:
+            raise ConfigError("data", f"two tasks or datasets are named {name}.", "Set a dataset's `name`.")
+
+
+def add_digests(config: EvaluateConfig, job: Job, folders: Sequence[str | None]) -> Job:
+    """Returns a job with its `digests` and `groups`.
+
+    Args:
+        folders: The models' tokenizer folders. A pretokenized row is identified by the tokens that its ids stand for.
+
+    Raises:
+        DataError: They differ between the models.
+    """
+    if job.task:
+        job = replace(job, groups={question.id: {"group": question.group} for question in job.rows})
+    if not job.source_rows:
+        return replace(job, digests={question.id: question.digest for question in job.rows})
+    digests = {}
+    hashes = {}
+    image_digests = job.image_digests
+    vocabularies: list[dict[str, str]] = []
+    for row in job.source_rows:
+        file = job.files[row.file]
+        text = read_row_text(row.raw, file, {})
+        readings = set()
+        if text and text.is_tokens:
+            vocabularies = vocabularies or [_load_vocabulary(config, folder) for folder in folders if folder]
+            ids = f"{text.prompt} {text.completion}".split()
+            readings = {tuple(map(vocabulary.get, ids)) for vocabulary in vocabularies}
+        if len(readings) > 1:
+            raise DataError(
+                format_position(file.path, row.raw.index, row.raw.line),
+                "is pretokenized, and the two models' tokenizers read its ids as different text.",
+                "Set data to a file that has the rows as text, or compare models that share a tokenizer.",
+            )
+        columns = {**file.columns, **{key: name for name, key in file.aliases.items()}}
+        images = image_digests.get(row.number, ())
+        if not job.task:
+            images, hashes[row.number] = _hash_scored_row(config, row, file)
+        digests[row.number] = compute_key(row.raw.text, columns, *readings, *images)
+    return replace(job, digests=digests, groups=job.groups or group_rows(hashes))
+
+
+def _hash_scored_row(config: EvaluateConfig, row: SourceRow, file: SourceFile) -> tuple[tuple[str, ...], SplitHashes]:
+    """Returns the digests of a row's images, and its hashes."""
+    with suppress(Exception):  # whatever is wrong with the row becomes its result when it's scored
+        parsed = _as_dataset(config, [file]).parse(0, row.raw)
+        messages = (
+            [message for key in MESSAGE_LISTS for message in parsed.fields.get(key, ())] if parsed.has_images else []
+        )
+        images = digest_images(messages, file.path)
+        return images, hash_row(parsed, images)
+    return (), SplitHashes(row.number, (row.number,))
+
+
+def _check_task_rewards(rewards: RewardSources, row: str, *, has_server: bool) -> PromptUse:
+    """Validates a task's rewards and returns the columns they receive.
+
+    Args:
+        row: Arguments of the reward functions for one question, as in `Question.row`.
+        has_server: Whether a server generates the completions.
+
+    Raises:
+        ConfigError: A function can't be loaded or needs unavailable arguments.
+        ModelError: A model isn't a reward model.
+    """
+    from raylm.rollouts.checks import check_reward_arguments, check_rewards, find_prompt_use
+
+    rollout_config = RolloutConfig(rewards=rewards)
+    unavailable = {"trainer_state": "it exists only during training"}
+    if has_server:
+        unavailable["completion_ids"] = "a server returns no token ids"
+    try:
+        check_rewards(rollout_config)
+        check_reward_arguments(rollout_config, row, unavailable)
+    except ConfigError as error:
+        raise ConfigError("rewards", error.problem, error.remedy) from None
+    return find_prompt_use(rollout_config)
+
+
+def list_bare_datasets(config: EvaluateConfig, jobs: Iterable[Job], template: str, folder: str | None) -> set[Job]:
+    """Returns the datasets of text pairs that a template doesn't apply to, given the model's tokenizer folder."""
+    rows = {job: _read_first_row(config, job.files, is_needed=False) for job in jobs if job.source_rows}
+    return {job for job, row in rows.items() if _is_bare(row, template, folder)}
+
+
+def _is_bare(first: FileRow | None, template: str, folder: str | None) -> bool:
+    if first is None or first.row is None:
+        return False
+    has_template = template != AUTO or folder is None or not lacks_chat_template(folder, {})
+    wraps_text2text = applies_to_text2text(template, read_own_template(folder) if folder else "")
+    return is_trained_bare(first.row, has_template=has_template, wraps_text2text=wraps_text2text)
+
+
+def _check_late_content(dataset: FileDataset, rows: Sequence[SourceRow]) -> None:
+    """Raises DataError for content that the check of the first rows couldn't see."""
+    for row in rows:
+        try:
+            dataset.parse(row.file, row.raw)
+        except UnusedContent as error:
+            where = format_position(dataset.files[row.file].path, row.raw.index, row.raw.line)
+            raise DataError(where, error.problem, error.remedy) from None
+        except Exception:  # any other problem becomes the row's result
+            continue
+
+
+def _read_first_row(config: EvaluateConfig, files: Sequence[SourceFile], *, is_needed: bool) -> FileRow | None:
+    """Returns the first usable row, which decides how a dataset is scored.
+
+    Raises:
+        DataError: It `is_needed`, but it's a labeled completion, or there are only malformed rows.
+    """
+    rows = _as_dataset(config, files).read_first_rows()
+    first = next((row for row in rows if row.row), None)
+    malformed = next((row for row in rows if row.reason in ERROR_REASONS), None)
+    if is_needed and malformed and not first:
+        raise DataError(malformed.where, malformed.problem)
+    if is_needed and first and first.row_kind == LABELED:
+        remedy = "Set data to preference pairs or conversations."
+        raise DataError(first.where, "is a labeled completion, which can't be scored.", remedy)
+    return first
+
+
+def _as_dataset(config: EvaluateConfig, files: Sequence[SourceFile]) -> FileDataset:
+    data_config = DataConfig(train=config.data, role_map=config.role_map, plain_values=config.plain_values)
+    return FileDataset(tuple(files), data_config)
+
+
+def _read_questions(
+    config: EvaluateConfig, files: Sequence[SourceFile], rows: Sequence[SourceRow]
+) -> Iterator[Question]:
+    for row in rows:
+        with suppress(DataError):  # the row's own job reports its problem
+            yield from build_dataset_questions(config, files, [row], reads_images=False)
+
+
+def _list_generative_jobs(
+    config: EvaluateConfig,
+    source: EvalSourceConfig,
+    files: Sequence[SourceFile],
+    rows: Sequence[SourceRow],
+    *,
+    has_labels: bool,
+) -> list[Job]:
+    task = TaskConfig(data=source, prompt=DATASET_PROMPT, chat=config.template != PLAIN, rewards=config.rewards)
+    questions = build_dataset_questions(config, files, rows)
+    job = Job(source.metric_name, files, questions, task, rows, has_labels=has_labels)
+    jobs = [replace(job, name=job.name + JUDGED, is_judged=True)] if config.judge else []
+    if config.rewards:
+        return [*jobs, job]
+    if config.judge and not config.scores_answers:
+        return jobs
+    if not any(question.choices[0] for question in questions):
+        raise DataError(job.name, "has no answers to compare with.", "Add them, or remove metrics.")
+    return [*jobs, replace(job, name=job.name + ANSWERED)]
+
+
+def _load_vocabulary(config: EvaluateConfig, folder: str) -> dict[str, str]:
+    """Returns the token for each id, which is written as in `RowText`."""
+    tokenizer = load_tokenizer(folder, trust_remote_code=config.trust_remote_code)
+    return {str(token_id): token for token, token_id in tokenizer.get_vocab().items()}
