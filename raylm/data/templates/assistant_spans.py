@@ -9,15 +9,15 @@ If the next prompt starts with this prompt and turn, both turns share a sequence
 (they drop thinking, or end the last turn with another token); then a new sequence starts.
 
 Rendering each turn after its whole history takes quadratic time, so a long conversation is rendered in excerpts: a few
-turns at a time, right after its opening prompt. That's only right if skipped turns don't change later ones. So excerpts
-overlap by a turn, on which they must agree, and the last turn's real prompt must start with their joined text. If not,
-or if the template rewrites a turn, each turn gets its whole history.
+turns at a time, right after its opening prompt. Excerpts overlap by a turn, whose two prompts show where the skipped text
+belongs. That's only right if skipped turns and later ones don't change each other. So excerpts must agree on the turn
+that they share, and the last turn must come out as in its full rendering. If not, each turn gets its whole history.
 """
 
 import contextlib
 import re
 from bisect import bisect_left
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any
@@ -30,6 +30,9 @@ _EXCERPT_TURNS = 4
 """Assistant turns that each excerpt adds."""
 _FEW_TURNS = 12
 """Excerpts save no time up to this many assistant turns."""
+_MAX_CONTEXT_TURNS = 8
+"""Earlier assistant turns that an excerpt may include."""
+_NEEDS_HISTORY = "can't be rendered in excerpts."
 _MARK = "Vx5mark5xV"
 _OTHER = "\ue000"
 """Content of an assistant turn that shares no prefix with real ones."""
@@ -60,10 +63,21 @@ class AssistantSpans:
     text: str
     spans: list[tuple[int, int, int]] = field(default_factory=list)
 
-    def get_turn(self, index: int) -> str:
-        """Returns the text of one span."""
-        start, end, _ = self.spans[index]
-        return self.text[start:end]
+
+@dataclass(slots=True)
+class _Turn:
+    """A rendered assistant turn.
+
+    Attributes:
+        position: Index of the message.
+        text: What the model has to produce after the prompt.
+        trailing: What the template adds after that.
+    """
+
+    position: int
+    prompt: str
+    text: str
+    trailing: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,51 +119,48 @@ class AssistantTurnRenderer:
         replies = [position for position, message in enumerate(messages) if message["role"] == "assistant" and position]
         while len(replies) > 1 and messages[replies[0]].get("train") is False:
             del replies[0]
-        if len(replies) > _FEW_TURNS and (sequence := self._render_in_excerpts(messages, replies, tools, options)):
-            return [sequence]
-        return self._render_replies(messages, replies, tools, options)
+        if len(replies) > _FEW_TURNS:
+            with contextlib.suppress(RowProblem):
+                return _join_turns(self._render_in_excerpts(messages, replies, tools, options), len(messages))
+        return _join_turns(self._render_replies(messages, replies, tools, options), len(messages))
 
     def _render_in_excerpts(
         self, messages: Sequence[Message], replies: list[int], tools: Sequence[Tool] | None, options: Mapping[str, Any]
-    ) -> AssistantSpans | None:
-        """Returns a conversation's only sequence in linear time, or None if excerpts can't be trusted with it."""
+    ) -> Iterator[_Turn]:
+        """Like `_render_replies`, but the template runs on a bounded number of messages for each turn.
+
+        Raises:
+            RowProblem: Excerpts can't be trusted with this conversation, so the turns so far may be wrong.
+        """
         opening = messages[: replies[0]]
 
-        def render_excerpt(positions: list[int], first_kept: int = len(opening)) -> AssistantSpans | None:
-            """Returns the sequence that these turns share, skipping the messages from the opening to `first_kept`."""
-            num_skipped = first_kept - len(opening)
-            shifted = [position - num_skipped for position in positions]
-            with contextlib.suppress(RowProblem):
-                sequences = self._render_replies([*opening, *messages[first_kept:]], shifted, tools, options)
-                if sequences and len(sequences[0].spans) == len(positions):
-                    return sequences[0]
-            return None
+        def render_excerpt(positions: list[int], first_kept: int = len(opening)) -> list[_Turn]:
+            """Returns these turns as if the messages from the opening to `first_kept` didn't exist."""
+            shifted = [position - first_kept + len(opening) for position in positions]
+            turns = list(self._render_replies([*opening, *messages[first_kept:]], shifted, tools, options))
+            if len(turns) < len(positions):
+                raise RowProblem(_NEEDS_HISTORY)
+            return turns
 
-        *earlier, last = replies
-        joined = render_excerpt(earlier[:2])
-        if joined is None:
-            return None
-        for overlap in range(1, len(earlier) - 1, _EXCERPT_TURNS):
-            positions = earlier[overlap : overlap + 1 + _EXCERPT_TURNS]
-            excerpt = render_excerpt(positions, first_kept=earlier[overlap - 1])
-            if excerpt is None or excerpt.get_turn(0) != joined.get_turn(-1):
-                return None
-            overlap_end = excerpt.spans[0][1]
-            offset = len(joined.text) - overlap_end
-            joined.text += excerpt.text[overlap_end:]
-            for (start, end, _), position in zip(excerpt.spans[1:], positions[1:], strict=True):
-                joined.spans.append((start + offset, end + offset, position))
-        whole = render_excerpt([last])
-        if whole is None or not whole.text[: whole.spans[0][0]].startswith(joined.text):
-            return None
-        return AssistantSpans(whole.text, joined.spans + whole.spans)
+        first, latest = render_excerpt(replies[:2])
+        yield from (first, latest)
+        for overlap in range(1, len(replies) - 1, _EXCERPT_TURNS):
+            positions = replies[overlap : overlap + 1 + _EXCERPT_TURNS]
+            repeated, *turns = render_excerpt(positions, _find_excerpt_start(messages, replies[:overlap]))
+            short_history, history = _remove_common_suffix(repeated.prompt, latest.prompt)
+            if repeated.text != latest.text or not all(turn.prompt.startswith(short_history) for turn in turns):
+                raise RowProblem(_NEEDS_HISTORY)
+            for position, turn in zip(positions[1:], turns, strict=True):
+                latest = _Turn(position, history + turn.prompt[len(short_history) :], turn.text, turn.trailing)
+                yield latest
+        if [latest] != render_excerpt(replies[-1:]):
+            raise RowProblem(_NEEDS_HISTORY)
 
     def _render_replies(
         self, messages: Sequence[Message], replies: list[int], tools: Sequence[Tool] | None, options: Mapping[str, Any]
-    ) -> list[AssistantSpans]:
-        """Returns the sequences for the assistant turns at these positions. Runs the template two to five times for
-        each, with all earlier messages."""
-        sequences: list[AssistantSpans] = []
+    ) -> Iterator[_Turn]:
+        """Yields the assistant turns at these positions. Runs the template two to five times for each, with all earlier
+        messages."""
         for position in replies:
             try:
                 prompt = self._render(messages[:position], tools, options, add_generation_prompt=True)
@@ -158,14 +169,7 @@ class AssistantTurnRenderer:
                 if "user" in roles and position < roles.index("user"):
                     continue  # a system message alone is no prompt either: Qwen 3.5
                 raise
-            turn_text, trailing_text = self._render_turn(messages[: position + 1], tools, options, prompt)
-            if not sequences or not prompt.startswith(sequences[-1].text):
-                sequences.append(AssistantSpans(""))
-            sequences[-1].text = prompt + turn_text
-            sequences[-1].spans.append((len(prompt), len(prompt) + len(turn_text), position))
-            if position == len(messages) - 1:
-                sequences[-1].text += trailing_text
-        return sequences
+            yield _Turn(position, prompt, *self._render_turn(messages[: position + 1], tools, options, prompt))
 
     @cached_property
     def plain_ending(self) -> TurnEnding:
@@ -340,6 +344,32 @@ class AssistantTurnRenderer:
 def measure_common_prefix(first: str, second: str) -> int:
     """Returns the length of the common prefix of two texts."""
     return bisect_left(range(len(first)), True, key=lambda index: not second.startswith(first[: index + 1]))
+
+
+def _join_turns(turns: Iterable[_Turn], num_messages: int) -> list[AssistantSpans]:
+    """Returns the sequences of a conversation's turns."""
+    sequences: list[AssistantSpans] = []
+    for turn in turns:
+        if not sequences or not turn.prompt.startswith(sequences[-1].text):
+            sequences.append(AssistantSpans(""))
+        sequence = sequences[-1]
+        sequence.text = turn.prompt + turn.text
+        sequence.spans.append((len(turn.prompt), len(sequence.text), turn.position))
+        if turn.position == num_messages - 1:
+            sequence.text += turn.trailing
+    return sequences
+
+
+def _find_excerpt_start(messages: Sequence[Message], earlier_replies: list[int]) -> int:
+    """Returns the reply before the latest question, since templates rewrite a tool loop once the next question comes.
+    In a long loop, it's the latest reply."""
+    recent = reversed(earlier_replies[-_MAX_CONTEXT_TURNS:])
+    return next((reply for reply in recent if messages[reply + 1]["role"] == "user"), earlier_replies[-1])
+
+
+def _remove_common_suffix(short: str, long: str) -> tuple[str, str]:
+    size = measure_common_prefix(short[::-1], long[-len(short) :][::-1])
+    return short[: len(short) - size], long[: len(long) - size]
 
 
 def _close_tag(turn: Message, tag: str, text: str) -> str:

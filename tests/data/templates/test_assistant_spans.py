@@ -54,6 +54,7 @@ CHATS = {
     "turns": _make_chat(16),
     "tool loop": _make_tool_loop(15),
     "tool loop and question": [*_make_tool_loop(13), *_make_chat(1)],
+    "short tool loops": [*_make_tool_loop(2), bot("Warm")] * 5,
 }
 
 
@@ -83,7 +84,9 @@ def test_each_turn_of_a_long_chat_follows_the_prompt_of_a_server(tokenizer: Any,
     assert positions == [position for position, message in enumerate(messages) if message["role"] == "assistant"]
 
 
-@pytest.mark.parametrize(("name", "make_messages"), [("qwen2_5", _make_chat), ("qwen3", _make_tool_loop)])
+@pytest.mark.parametrize(
+    ("name", "make_messages"), [("qwen2_5", _make_chat), ("qwen3", _make_chat), ("qwen3", _make_tool_loop)]
+)
 def test_the_rendered_messages_grow_linearly(
     tokenizer: Any, name: str, make_messages: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -96,8 +99,8 @@ def test_the_rendered_messages_grow_linearly(
 
     monkeypatch.setattr(JinjaRenderer, "__call__", count)
     renderer = ChatTemplate(tokenizer, name, TEMPLATES[name])._turn_renderer
-    (sequence,) = renderer.render_sequences(make_messages(100), None, {})
-    assert len(sequence.spans) == 100
+    sequences = renderer.render_sequences(make_messages(100), None, {})
+    assert sum(len(sequence.spans) for sequence in sequences) == 100
     assert sum(sizes) < 25 * 100  # with each turn's whole history, it would be 200 * 100
 
 
