@@ -7,13 +7,12 @@ from typing import Any
 
 from raylm.data.problems import RowProblem
 from raylm.data.schema import IMAGE_MARK, Message, Tool, dump_json
+from raylm.data.templates.sandbox import add_shortcuts
 from raylm.errors import ModelError, first_line
 from raylm.models.template_defaults import remove_default_system
 
 UNSUPPORTED = "Choose another template (`raylm data templates` lists the presets)."
 """Advice for a conversation that a template does not support."""
-
-_AttributeCheck = Callable[[object, str, object], bool]
 
 
 class JinjaRenderer:
@@ -125,22 +124,8 @@ def _compile(source: str) -> Any:
 
     template = _compile_jinja_template(source)
     template.environment.filters["tojson"] = partial(dump_json, dumps=template.environment.filters["tojson"])
-    template.environment.is_safe_attribute = _cache_by_type(template.environment.is_safe_attribute)
+    add_shortcuts(template.environment)
     return template
-
-
-def _cache_by_type(is_safe: _AttributeCheck) -> _AttributeCheck:
-    """Caches the sandbox's attribute check, which would take half of the rendering time. Its answer depends only on
-    the object's type and the attribute's name."""
-    answers: dict[tuple[type, str], bool] = {}
-
-    def check(owner: object, name: str, value: object) -> bool:
-        key = (type(owner), name)
-        if key not in answers:
-            answers[key] = is_safe(owner, name, value)
-        return answers[key]
-
-    return check
 
 
 @lru_cache

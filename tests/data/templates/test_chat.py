@@ -390,7 +390,13 @@ def test_the_fallback_template_needs_an_end_token(tokenizer: Any) -> None:
 
 
 @pytest.mark.parametrize(
-    "jinja", ["{{ messages.append(1) }}", "{{ ''.__class__.__mro__ }}{{ messages.__class__.__mro__[1] }}"]
+    "jinja",
+    [
+        "{{ messages.append(1) }}",
+        "{{ ''.__class__.__mro__ }}{{ messages.__class__.__mro__[1] }}",
+        "{{ messages[0].pop('role') }}",
+        "{{ '{0.__class__.__name__}'.format(messages) }}",
+    ],
 )
 def test_templates_run_in_a_sandbox(tokenizer: Any, jinja: str) -> None:
     with pytest.raises(RowProblem, match="unsafe"):
