@@ -14,11 +14,13 @@ from contextlib import contextmanager
 @contextmanager
 def pause_collection() -> Iterator[None]:
     """Turns the garbage collector off for the block."""
+    was_enabled = gc.isenabled()
     gc.disable()
     try:
         yield
     finally:
-        gc.enable()
+        if was_enabled:
+            gc.enable()
 
 
 @contextmanager

@@ -14,9 +14,10 @@ from raylm.data.tokenization.prompt_reader import PromptReader
 from raylm.data.tokenization.raw_tables import BATCH_ROWS
 from raylm.data.tokenization.row_tokenizer import RowTokenizer
 from raylm.data.tokenization.source import load_template
+from raylm.utils.garbage import pause_collection
 from raylm.utils.keys import compute_key
 
-TOKENS_VERSION = 50
+TOKENS_VERSION = 51
 """Part of the cache key. Bump it whenever a change affects a row's tokens or columns."""
 
 
@@ -91,7 +92,8 @@ class PieceTokenizer:
 
     def _tokenize_rows(self, rows: pa.Table) -> pa.Table:
         starts = range(0, rows.num_rows, BATCH_ROWS)
-        return pa.concat_tables([self._rows.tokenize(rows.slice(start, BATCH_ROWS)) for start in starts])
+        with pause_collection():  # it would take a fifth of the time
+            return pa.concat_tables([self._rows.tokenize(rows.slice(start, BATCH_ROWS)) for start in starts])
 
     def _count_rows_with_images(self) -> int:
         return self._rows.num_rows_with_images if isinstance(self._rows, RowTokenizer) else 0

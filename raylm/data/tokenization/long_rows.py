@@ -37,7 +37,7 @@ class RowShortener:
     def render(self, row: ParsedRow, file: int) -> tuple[ParsedRow, Rendering]:
         """Returns a row without the turns that can't be trained, and its rendering. See `RowRenderer.render`."""
         share = 1.0
-        if row.kind == "conversation" and len(row.fields["messages"]) > _FEW_MESSAGES and not row.has_images:
+        if row.kind == "conversation" and self._is_long_chat(row.fields["messages"]) and not row.has_images:
             keeps_end = self.truncation == "keep_end"
             messages = self._drop_first_turns(row.fields, file) if keeps_end else self._drop_last_turns(row.fields)
             share = min(1, len(str(messages)) / len(str(row.fields["messages"])))
@@ -71,6 +71,10 @@ class RowShortener:
 
         return starts[max(0, bisect_left(starts, True, key=may_fit) - 1) :]
 
+    def _is_long_chat(self, messages: list[Message]) -> bool:
+        """Returns whether a chat is so far past `max_seq_len` that searching for its cut beats tokenizing all of it."""
+        return len(messages) > _FEW_MESSAGES and len(str(messages).encode()) > _MAX_TOKEN_CHARS * self.max_seq_len
+
     def _needs_all_text(self, row: ParsedRow, rendering: Rendering) -> bool:
         is_split = self.truncation == "split" and all(segment.turn < 0 for segment in rendering.sequences[0])
         return row.kind == "text" and (is_split or self.truncation == "keep_end")
@@ -83,9 +87,6 @@ class RowShortener:
         replies = [position for position, role in enumerate(roles) if role == "assistant" and position]
         # A prompt within a tool loop can be longer than later ones, because templates drop old thinking.
         ends = [end for end in replies if roles[end - 1] == "user" or end > last_user]
-        may_fit = len(str(messages)) < _MAX_TOKEN_CHARS * self.max_seq_len
-        if ends and may_fit and not self._is_too_long(conversation, messages[: ends[-1]]):
-            return messages  # the search would encode most of the chat at each step
         index = bisect_left(ends, True, key=lambda end: self._is_too_long(conversation, messages[:end]))
         if index == len(ends):
             return messages

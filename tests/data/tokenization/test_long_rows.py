@@ -72,7 +72,7 @@ def test_dropping_turns_early_changes_no_token(
     rng = random.Random(0)
     chats = [draw_chat(rng) for _ in range(6)]
     rows = rows_of(tokenizer, template, max_seq_len=128, truncation=truncation)
-    monkeypatch.setattr(long_rows, "_FEW_MESSAGES", 0)
+    monkeypatch.setattr(long_rows.RowShortener, "_is_long_chat", lambda *args: True)
     shortened = tokenize(rows, *chats)
     monkeypatch.setattr(long_rows.RowShortener, "_is_too_long", lambda *args: False)
     whole = tokenize(rows, *chats)
@@ -89,9 +89,9 @@ def test_dropped_turns_are_rendered_only_a_few_times(tokenizer: Any, truncation:
     assert columns["dropped_tokens"][0] == pytest.approx(1000 * len(tokenizer.encode(message)), rel=0.15)
 
 
-def test_a_long_chat_that_fits_is_encoded_only_twice(tokenizer: Any, work: Work) -> None:
+def test_a_long_chat_that_fits_is_encoded_only_once(tokenizer: Any, work: Work) -> None:
     assert tokenize(rows_of(tokenizer, max_seq_len=4096), chat(*["yes"] * 100))["reason"] == [""]
-    assert len(work.text_lengths) == 2
+    assert len(work.text_lengths) == 1
 
 
 @pytest.mark.parametrize("truncation", TRUNCATIONS)
