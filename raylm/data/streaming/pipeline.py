@@ -30,6 +30,8 @@ from raylm.utils.garbage import pause_collection
 if TYPE_CHECKING:
     from ray import ObjectRef
 
+ONE_THREAD = {"TOKENIZERS_PARALLELISM": "false", "RAYON_NUM_THREADS": "1", "FASTOKENS_BPE_THREADS": "1"}
+"""Environment variables that keep a task's tokenizers from starting a thread for every core."""
 _MAX_TASK_PIECES = 2
 _BLOCKS_PER_PIECE = 8
 """Text rarely compresses more than this, so each piece of a large row group fills a block and gets its own task.
@@ -98,8 +100,5 @@ def _collect_pieces(blocks: Iterable[pa.Table], slices: Sequence[PieceSlice]) ->
 @contextmanager
 def tokenizing_in_task() -> Iterator[None]:
     """Sets up a Ray task's process for tokenizing, until the block ends."""
-    with (
-        pause_collection(),  # it would take a fifth of the time
-        set_default_variables({"TOKENIZERS_PARALLELISM": "false"}),  # or each task would use all cores
-    ):
+    with pause_collection(), set_default_variables(ONE_THREAD):
         yield

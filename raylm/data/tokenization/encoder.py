@@ -1,30 +1,28 @@
 """Encodes rendered rows as token ids and loss masks, batching calls to the tokenizer.
 
 The ids are those of the complete rendering, as on a server: encoding its segments one by one would give other ids if a
-token spans two of them. But no token spans the end of a turn, so with byte-level tokenizers, turns that repeat in a
-batch are encoded only once. If a template rewrites earlier turns, most of a long chat's text is such repeats.
+token spans two of them.
 
 Whether a token carries loss depends on its position in the text. For byte-level tokenizers, positions are computed from
-the ids, for a whole batch at once. Other tokenizers have to return offsets, which halves the speed.
+the ids, for a whole batch at once (byte_level.py). Other tokenizers have to return offsets, which is much slower.
 
 A token carries loss if all of its text belongs to a completion (an assistant turn) or its end token. A token that spans
 the start of a completion carries none, unless only white space comes before the completion: after "A: ", "four" begins
 with the token " four".
 """
 
-import json
 import re
-import unicodedata
 from collections.abc import Callable, Sequence
 from copy import deepcopy
 from functools import cached_property
-from itertools import chain, islice, pairwise
-from typing import TYPE_CHECKING, Any
+from itertools import islice, pairwise
+from typing import TYPE_CHECKING
 
 import numpy as np
 
 from raylm.data.formats.segments import Segment, count_chars, slice_segments
 from raylm.data.problems import RowProblem, as_row_problem
+from raylm.data.tokenization.byte_level import ByteLevelEncoder, is_byte_level
 from raylm.data.tokenization.table import TokenSequence
 from raylm.models.tokenizer import list_control_tokens
 
@@ -49,8 +47,7 @@ class Encoder:
         self._backend = tokenizer.backend_tokenizer
         self._backend.no_padding()
         self._backend.no_truncation()
-        self._token_bytes = _compute_byte_lengths(tokenizer)
-        self._normalizes = self._backend.normalizer is not None
+        self._byte_level = ByteLevelEncoder(self._backend) if is_byte_level(self._backend) else None
         special = {token_id for token_id, token in tokenizer.added_tokens_decoder.items() if token.special}
         self._special_ids = np.array(sorted(special | set(tokenizer.all_special_ids)), np.int32)
 
@@ -88,7 +85,7 @@ class Encoder:
                 results[position] = self._encode_in_pieces(row)
             elif any([segment.literal for segment in row]):
                 results[position] = self._encode_with_literals(row)
-            elif self._can_count_bytes(row):
+            elif self._byte_level and self._byte_level.keeps_bytes("".join([segment.text for segment in row])):
                 fast_rows[position] = row
             else:
                 slow_rows[position] = row
@@ -122,42 +119,24 @@ class Encoder:
                 return cut
         return start
 
-    def _can_count_bytes(self, row: Sequence[Segment]) -> bool:
-        """Returns whether a row's tokens spell exactly its bytes. NFC, which Qwen uses, leaves most text unchanged."""
-        if self._token_bytes is None:
-            return False
-        return not self._normalizes or unicodedata.is_normalized("NFC", "".join([segment.text for segment in row]))
-
     def _encode_with_byte_lengths(self, rows: Sequence[Sequence[Segment]]) -> list[TokenSequence]:
-        assert self._token_bytes is not None
+        assert self._byte_level is not None
         texts = ["".join([segment.text for segment in row]) for row in rows]
         segments = [segment for row in rows for segment in row]
-        id_arrays = self._encode_texts(texts, next((segment.text for segment in segments if segment.turn >= 0), ""))
+        id_arrays = self._byte_level.encode(
+            texts, next((segment.text for segment in segments if segment.turn >= 0), "")
+        )
         boundaries = np.cumsum([0, *map(len, id_arrays)])
         ids = np.concatenate(id_arrays)
-        offsets = np.concatenate([[0], np.cumsum(self._token_bytes[ids])])
+        offsets = np.concatenate([[0], np.cumsum(self._byte_level.token_bytes[ids])])
         if not np.array_equal(np.diff(offsets[boundaries]), [_count_bytes(text) for text in texts]):
-            return self._encode_with_offsets(rows)  # a control token has removed the spaces next to it
+            return self._encode_with_offsets(rows)  # text was removed, such as the spaces next to a control token
         mask, joined = self._compute_loss_mask(ids, offsets[:-1], offsets[1:], segments, _count_bytes)
         mask[boundaries[:-1][np.diff(boundaries) > 0]] = False
         sequences = [TokenSequence(ids[start:end], mask[start:end]) for start, end in pairwise(boundaries.tolist())]
         for position in np.searchsorted(boundaries, np.flatnonzero(joined), side="right") - 1:
             sequences[position].is_joined = True
         return sequences
-
-    def _encode_texts(self, texts: Sequence[str], reply: str) -> list[np.ndarray]:
-        """Returns each text's ids from a byte-level tokenizer, and encodes the turns that texts share only once.
-
-        Args:
-            reply: Any assistant turn, which shows the token that ends turns.
-        """
-        end_token = reply[reply.rfind("<") :]
-        can_cut = end_token in self._separators
-        split_texts = [_split_after(text, end_token) if can_cut else [text] for text in texts]
-        distinct = list(dict.fromkeys(chain.from_iterable(split_texts)))
-        encodings = self._backend.encode_batch_fast(distinct, add_special_tokens=False)
-        ids = {part: np.array(encoding.ids, np.int32) for part, encoding in zip(distinct, encodings, strict=True)}
-        return [np.concatenate([ids[part] for part in parts]) for parts in split_texts]
 
     def _encode_with_offsets(self, rows: Sequence[Sequence[Segment]]) -> list[TokenSequence]:
         texts = ["".join([segment.text for segment in row]) for row in rows]
@@ -191,13 +170,17 @@ class Encoder:
             ends: Where each token ends.
         """
         sizes = np.array([measure(segment.text) for segment in segments], np.int64)
-        in_completion = np.repeat(np.array([segment.loss for segment in segments], bool), sizes)
-        cumulative = np.concatenate([[0], np.cumsum(in_completion, dtype=np.int64)])
-        overlap = cumulative[ends] - cumulative[starts]
-        is_special = np.isin(ids, self._special_ids)
-        starts_in_completion = in_completion[np.minimum(starts, len(in_completion) - 1)]
-        mask = (overlap > 0) & ((overlap == ends - starts) | (is_special & starts_in_completion))
-        joined = (overlap > 0) & ~mask & ~is_special
+        has_loss = np.array([segment.loss for segment in segments], bool)
+        in_completion = np.repeat(has_loss, sizes)
+        borders = np.append(0, sizes.cumsum())
+        loss_before = np.append(0, (sizes * has_loss).cumsum())
+        overlap = np.interp(ends, borders, loss_before) - np.interp(starts, borders, loss_before)
+        mask = overlap > 0
+        partial = np.flatnonzero(mask & (overlap < ends - starts))
+        is_special = np.isin(ids[partial], self._special_ids)
+        mask[partial] = is_special & in_completion[starts[partial]]
+        joined = np.zeros(len(ids), bool)
+        joined[partial] = ~is_special
         if joined.any():
             text = "".join([segment.text for segment in segments])
             content = text.encode() if measure is _count_bytes else text
@@ -246,19 +229,6 @@ class Encoder:
         return self._build_sequence(ids, offsets, row)
 
     @cached_property
-    def _separators(self) -> set[str]:
-        """The added tokens like <|im_end|> after which the tokenizer itself always cuts a text, so a cut changes no id.
-
-        There are none if another added token could overlap them.
-        """
-        tokens = self._backend.get_added_tokens_decoder().values()
-        can_overlap = any("<" in token.content[1:] or ">" in token.content[:-1] for token in tokens)
-        if can_overlap or self._backend.encode_special_tokens:
-            return set()
-        exact = [token.content for token in tokens if not (token.normalized or token.rstrip or token.single_word)]
-        return {name for name in exact if name.startswith("<") and name.endswith(">")}
-
-    @cached_property
     def _unprocessed(self) -> "Tokenizer":
         """A copy of the tokenizer without its post-processor.
 
@@ -288,47 +258,5 @@ class Encoder:
         return re.compile("|".join(parts) or r"(?!)")
 
 
-def _split_after(text: str, separator: str) -> list[str]:
-    *ended, rest = text.split(separator)
-    return [*(part + separator for part in ended), rest]
-
-
 def _count_bytes(text: str) -> int:
     return len(text) if text.isascii() else len(text.encode("utf-8"))
-
-
-def _compute_byte_lengths(tokenizer: "PreTrainedTokenizerBase") -> np.ndarray | None:
-    """Returns the number of text bytes for each id, or None if it is not constant.
-
-    It is constant for byte-level tokenizers, which write every byte as one character, unless they normalize the text.
-    """
-    serialized = json.loads(tokenizer.backend_tokenizer.to_str())
-    is_byte_level = (serialized.get("decoder") or {}).get("type") == "ByteLevel" and _is_byte_level(
-        serialized.get("pre_tokenizer")
-    )
-    if serialized.get("normalizer") not in (None, {"type": "NFC"}) or not is_byte_level:
-        return None
-    vocabulary = tokenizer.backend_tokenizer.get_vocab(with_added_tokens=True)
-    lengths = np.zeros(max(vocabulary.values()) + 1, np.int64)
-    for token, token_id in vocabulary.items():
-        lengths[token_id] = len(token)
-    for token_id, token in tokenizer.added_tokens_decoder.items():
-        lengths[token_id] = len(str(token).encode())
-    return lengths
-
-
-def _is_byte_level(pre_tokenizer: dict[str, Any] | None) -> bool:
-    """Returns whether a pre-tokenizer is ByteLevel without an added space, alone or in a sequence of steps that remove
-    nothing.
-
-    Args:
-        pre_tokenizer: Its entry in tokenizer.json.
-    """
-    if not pre_tokenizer:
-        return False
-    steps = pre_tokenizer["pretokenizers"] if pre_tokenizer["type"] == "Sequence" else [pre_tokenizer]
-    return (
-        all(step["type"] in ("ByteLevel", "Split", "Digits") and step.get("behavior") != "Removed" for step in steps)
-        and any(step["type"] == "ByteLevel" for step in steps)
-        and not any(step.get("add_prefix_space") for step in steps)
-    )

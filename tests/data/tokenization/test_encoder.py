@@ -5,7 +5,6 @@ import os
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
-from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -70,23 +69,13 @@ def test_counting_bytes_gives_what_offsets_give(tokenizer: Any, pieces: list[lis
         for row in pieces
     ]
     encoder = Encoder(tokenizer)
-    assert encoder._token_bytes is not None
+    assert encoder._byte_level is not None
     for row, fast, slow in zip(rows, encoder.encode(rows), encoder._encode_with_offsets(rows), strict=True):
         assert isinstance(fast, TokenSequence)
         assert fast.input_ids.tolist() == slow.input_ids.tolist()
         text = "".join(segment.text for segment in row)
         if text.isascii():  # within a character of several bytes, offsets cannot tell tokens apart
             assert fast.loss_mask.tolist() == slow.loss_mask.tolist()
-
-
-def test_turns_that_sequences_share_are_encoded_once(tokenizer: Any) -> None:
-    history = "hello<|im_end|>yes<|im_end|>"
-    rows = [[Segment(history * count, False), Segment("the answer<|im_end|>", True, turn=1)] for count in (1, 2, 3)]
-    encoder = Encoder(tokenizer)
-    encoder._backend = backend = Mock(wraps=encoder._backend, encode_special_tokens=False)
-    encoder.encode(rows)
-    (texts,) = backend.encode_batch_fast.call_args.args
-    assert "".join(texts) == history + "the answer<|im_end|>"
 
 
 @pytest.mark.parametrize(

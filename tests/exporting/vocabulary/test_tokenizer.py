@@ -254,7 +254,7 @@ def test_tokens_are_refused_where_a_space_would_follow_each() -> None:
 def test_loss_masks_find_the_assistant_turn_among_new_pieces(extended: Extended, answer: str) -> None:
     end = str(extended.new.eos_token)
     encoder = Encoder(extended.new)
-    assert (encoder._token_bytes is None) == bool(extended.old.backend_tokenizer.model.byte_fallback)
+    assert (encoder._byte_level is None) == bool(extended.old.backend_tokenizer.model.byte_fallback)
     (row,) = encoder.encode([[Segment("the whales:\n", False), Segment(f"{answer}{end}", True)]])
     assert isinstance(row, TokenSequence)
     said = extended.new.decode(row.input_ids[row.loss_mask], clean_up_tokenization_spaces=False)
