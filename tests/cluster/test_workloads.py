@@ -89,11 +89,11 @@ def test_a_model_that_only_the_driver_has_is_refused(three: Hosts) -> None:
 
 
 def test_a_file_that_only_the_driver_has_is_read_there_and_tokenized_elsewhere(three: Hosts) -> None:
-    assert three.run("h1", "sh", "-c", """yes '{"text": "hello world"}' | head -n 100 >/root/own.jsonl""")[0] == 0
+    assert three.run("h1", "sh", "-c", """yes '{"text": "hello world"}' | head -n 400 >/root/own.jsonl""")[0] == 0
     settings = ["model.path=/mnt/model", "data.piece_bytes=512", "data.cache=false", f"cluster.address={ADDRESS}"]
     status, output = three.run("h1", "raylm", "data", "stats", "data=/root/own.jsonl", *settings)
     assert status == 0, output
-    assert "100: 100 used" in output
+    assert "400: 400 used" in output
 
 
 def test_a_preemption_notice_leads_to_a_checkpoint(three: Hosts) -> None:

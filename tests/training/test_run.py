@@ -65,7 +65,7 @@ def test_the_command_starts_ray_only_for_data_that_needs_it_and_exits_cleanly(
     environment = {name: value for name, value in os.environ.items() if name != "RAYLM_OWN_RAY"}
     (tmp_path / "unclosed.py").write_text(UNCLOSED_LOG)
     losses = []
-    for piece_bytes, starts_ray, callback in [(2**21, False, f"{tmp_path}/unclosed.py:Log"), (2048, True, "")]:
+    for piece_bytes, starts_ray, callback in [(2**21, False, f"{tmp_path}/unclosed.py:Log"), (512, True, "")]:
         run_dir = tmp_path / str(piece_bytes)
         settings = [f"data.piece_bytes={piece_bytes}", f"output={run_dir}", f"training.callbacks=[{callback}]"]
         done = subprocess.run([*command, *settings], env=environment, capture_output=True, text=True)

@@ -33,6 +33,7 @@ from raylm.data.streaming.pieces import (
     open_in_place,
     parse_piece,
     read_range,
+    repays_ray_start,
     scan_range,
 )
 from raylm.data.tokenization.raw_tables import RAW_SCHEMA, select_rows
@@ -320,7 +321,8 @@ class PieceSource:
 
 
 def _needs_ray(tasks: Sequence[_IndexTask]) -> bool:
-    return len(tasks) > 1 and sum(task.cost for task in tasks) > 1
+    cost = sum(task.cost for task in tasks)
+    return len(tasks) > 1 and cost > 1 and repays_ray_start(cost)
 
 
 def _join_ranges(by_task: Iterable[Sequence[DataPiece]]) -> Iterator[DataPiece]:

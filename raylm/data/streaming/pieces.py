@@ -16,6 +16,7 @@ from typing import BinaryIO, NamedTuple, cast
 import numpy as np
 import pyarrow as pa
 
+from raylm.cluster.connection import is_connected
 from raylm.data.files.readers import RawRow, read_line, read_record_batches, reject_lfs_pointer, split_lines
 from raylm.data.problems import RowProblem
 from raylm.data.tokenization.raw_tables import build_raw_table, set_file
@@ -23,6 +24,9 @@ from raylm.errors import DataError
 from raylm.storage.arrow_tables import decode_table, encode_table
 from raylm.storage.filesystem import BUFFER_BYTES, as_os_error, describe_io_error, format_path
 from raylm.storage.streams import open_random_access
+
+_PIECES_PER_RAY_START = 16
+"""One core tokenizes about this many pieces while Ray starts and its tasks import Transformers."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,6 +84,11 @@ def is_small(pieces: Sequence[DataPiece], max_bytes: int) -> bool:
         max_bytes: The size at which processing takes as long as starting the tasks.
     """
     return len(pieces) <= 1 or sum(piece.num_bytes for piece in pieces) <= max_bytes
+
+
+def repays_ray_start(num_pieces: float) -> bool:
+    """Returns whether Ray is already running, or this much work takes longer than starting it."""
+    return is_connected() or num_pieces > _PIECES_PER_RAY_START
 
 
 def scan_range(file: int, path: str, start: int, stop: int, piece_bytes: int) -> Iterator[DataPiece]:

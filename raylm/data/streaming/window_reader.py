@@ -25,7 +25,7 @@ from raylm.data.dataset import FileDataset
 from raylm.data.problems import DropReason
 from raylm.data.streaming.index import PieceSource
 from raylm.data.streaming.piece_tokenizer import PieceTokenizer, PieceTokens, compute_cache_keys
-from raylm.data.streaming.pieces import DataPiece, group_reads, is_small
+from raylm.data.streaming.pieces import DataPiece, group_reads, is_small, repays_ray_start
 from raylm.data.streaming.pipeline import read_and_tokenize
 from raylm.data.streaming.progress import TokenizingProgress
 from raylm.data.streaming.windows import (
@@ -282,7 +282,8 @@ class WindowReader:
 
     def _needs_ray(self, missing: Sequence[PieceSlice]) -> bool:
         if self._dataset.uses_ray == "if_large":
-            return not self._is_small(missing)
+            num_pieces = sum(slice_.piece.num_bytes for slice_ in missing) / self._dataset.base.config.piece_bytes
+            return not self._is_small(missing) and repays_ray_start(num_pieces * len(self._dataset.windows))
         return self._dataset.uses_ray == "always" and bool(missing)
 
     def _describe_origin(self, missing: Sequence[PieceSlice], *, has_cached: bool) -> str:

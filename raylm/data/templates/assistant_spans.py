@@ -9,9 +9,10 @@ If the next prompt starts with this prompt and turn, both turns share a sequence
 (they drop thinking, or end the last turn with another token); then a new sequence starts.
 
 Rendering each turn after its whole history takes quadratic time, so a long conversation is rendered in excerpts: a few
-turns at a time, right after its opening prompt. Excerpts overlap by a turn, whose two prompts show where the skipped text
-belongs. That's only right if skipped turns and later ones don't change each other. So excerpts must agree on the turn
-that they share, and the last turn must come out as in its full rendering. If not, each turn gets its whole history.
+turns at a time, right after its opening prompt. Excerpts overlap by a turn, whose two prompts show where the skipped
+text belongs. That's only right if skipped turns and later ones don't change each other. So excerpts must agree on the
+turn that they share, and the last turn must come out as in its full rendering. If not, each turn gets its whole
+history.
 """
 
 import contextlib
