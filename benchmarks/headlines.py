@@ -169,16 +169,16 @@ HEADLINES = (
     ),
     Headline(
         title="Tokenizing",
-        workload="GPT-2's tokenizer, Alpaca and GSM8K",
+        workload="SmolLM2's tokenizer, Alpaca and GSM8K",
         script="tokenizing",
         quantity="tokens/s",
         better="higher",
         other="datasets.map",
-        measured="Both turn 80,000 conversations into tokens and loss masks with two running processes, and raylm also "
-        "parses the file and writes its cache.",
+        measured="Both turn 30,000 chats into tokens and loss masks with two running processes, and raylm also parses "
+        "the file and writes its cache. The details add long chats and Qwen 3's template, on one thread.",
         depends_on_cpu="no",
-        reason="About a third of raylm's time goes to validating, hashing and rendering rows in Python. A machine with "
-        "GPUs also tokenizes on its CPUs.",
+        reason="The lead comes from `fastokens`, which Transformers can be patched to use too, though it lacks the "
+        "offsets that `apply_chat_template` needs for masks. A machine with GPUs also tokenizes on its CPUs.",
     ),
     Headline(
         title="Serving",

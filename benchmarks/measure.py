@@ -54,7 +54,7 @@ RUNS = {
     "lisa_memory": "--rounds 3 --steps 6 --interval-steps 1 --tokens 256",
     "sweep_vs_transformers": "--data DATA/llamafactory-demo/alpaca_en_demo.json --rounds 3 --lisa-rounds 1",
     "evaluation": "--data DATA/eval/llm-foundry --task arc_easy --rounds 3 --rows 60",
-    "tokenizing": "--rounds 3 --rows 80000",
+    "tokenizing": "--rounds 3 --exchanges 2000 --rows 30000",
     "serve_overhead": "--rounds 3",
     "serve_startup": "--rounds 3",
     "speculation": "--prompts DATA/llamafactory-demo/alpaca_en_demo.json --rounds 3 --max-tokens 40 "

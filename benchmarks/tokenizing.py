@@ -1,42 +1,54 @@
-"""Compares the speed of raylm's tokenizing with the tokenizer alone and with `datasets.map`.
+"""Compares the speed of raylm's tokenizing with `datasets.map`, on short and long chats.
 
-    python benchmarks/tokenizing.py [--tokenizer FOLDER] [--rows 120000] [--turns 1] [--rounds 3]
+    python benchmarks/tokenizing.py [--exchanges 2000] [--rows 30000] [--rounds 3]
 
-All three tokenize the same conversations with the same ChatML template and byte-level tokenizer:
-- `encode_batch_fast` on rendered texts, the upper limit, because it does no parsing, rendering or masks
-- `datasets.map` with `apply_chat_template` and two processes
-- raylm on a Ray with two CPUs: it indexes the file, tokenizes its pieces, and writes them to an empty cache
+Both sides turn the same chats into tokens and loss masks with SmolLM2's tokenizer, and take turns (rounds.py):
+- raylm reads and parses a file, and writes the tokens to an empty cache. Its first pass, which loads the tokenizer,
+  isn't timed.
+- `datasets.map` calls `apply_chat_template` on rows in memory, with `{% generation %}` tags added to the template. Its
+  time for eight chats is subtracted as its setup.
 
-raylm tokenizes the file twice in each round, on a new Ray. The first pass includes the start of Ray and of its workers.
-The second pass finds the workers running, and is compared with the others. From it and from `datasets.map`, the time
-for eight conversations is subtracted, which is their setup. The three take turns (rounds.py). If RAYLM_SHARED is set,
-it contains the conversations (Alpaca and GSM8K, repeated) and GPT-2's tokenizer. Otherwise, they are generated. The
-last line of stdout is one JSON object.
+First, one thread tokenizes `--exchanges` questions and answers, as chats of 1, 8 and 40 turns, with SmolLM2's template
+and Qwen 3's. Qwen 3's rewrites earlier turns, so raylm makes a sequence for each turn, while `datasets.map` makes one
+per chat with TRL's variant of it. Both rates count only the latter's tokens.
+
+Then two processes tokenize `--rows` chats of one turn, which is the plain `tokens/s`. raylm uses Ray Data for this, and
+Ray keeps running while `datasets.map` has its turn.
+
+If RAYLM_SHARED is set, the chats come from Alpaca and GSM8K. Otherwise, they're generated. The last line of stdout is
+one JSON object.
 """
 
 import argparse
 import gc
 import json
 import os
+import random
+import shutil
 import sys
 import tempfile
 import threading
 import time
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
+from importlib.metadata import distribution
 from itertools import chain, cycle, islice
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import psutil
+import pyarrow.compute as pc
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
-from benchmarks.rounds import NUM_ROUNDS, take_turns
+from benchmarks.rounds import NUM_ROUNDS, summarize_rounds, take_turns
 from raylm.cluster.connection import connect_to_ray
 from raylm.config.data import DataConfig
-from raylm.utils.environment import set_default_variables
+from raylm.data.dataset import Use, open_dataset
+from raylm.data.streaming.pipeline import ONE_THREAD
+from raylm.data.streaming.window_reader import WindowReader, split_into_windows
+from raylm.data.tokenization.source import TokenizerSource
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
@@ -44,17 +56,24 @@ if TYPE_CHECKING:
 Chat = list[dict[str, str]]
 
 SHARED = Path(os.environ.get("RAYLM_SHARED", "/nonexistent"))
+MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 CHATML = (
     "{% for message in messages %}<|im_start|>{{ message['role'] }}\n{{ message['content'] }}<|im_end|>\n{% endfor %}"
     "{% if add_generation_prompt %}<|im_start|>assistant\n{% endif %}"
 )
-CHATML_WITH_MASKS = CHATML.replace(
-    "{{ message['content'] }}<|im_end|>",
-    "{% if message['role'] == 'assistant' %}{% generation %}{{ message['content'] }}<|im_end|>{% endgeneration %}"
-    "{% else %}{{ message['content'] }}<|im_end|>{% endif %}",
-)
+TURNS = (1, 8, 40)
+MAX_SEQ_LEN = 32_768
+"""Long enough for every chat."""
 NUM_CPUS = 2
 SAMPLE_INTERVAL_S = 0.1
+
+
+@dataclass(frozen=True)
+class Template:
+    """A model's chat template, and its variant with `{% generation %}` tags."""
+
+    original: str
+    tagged: str
 
 
 @dataclass(slots=True)
@@ -124,15 +143,15 @@ def load_chats() -> list[Chat]:
     return [make_chat(f"{n} {questions[n]}", f"{n} {answers[n]}") for n in range(8000)]
 
 
-def load_tokenizer(chats: Sequence[Chat], folder: str | None = None) -> "PreTrainedTokenizerBase":
-    """Returns a tokenizer with ChatML: the one in a folder, else GPT-2's, else one that is trained on the chats."""
+def load_tokenizer(chats: Sequence[Chat]) -> "PreTrainedTokenizerBase":
+    """Returns a tokenizer with ChatML: GPT-2's, or else one that is trained on the chats."""
     from transformers import AutoTokenizer
 
     from tests.support.tiny_model import build_tokenizer
 
     gpt2 = SHARED / "tokenizers/gpt2"
-    if folder or gpt2.is_dir():
-        tokenizer = AutoTokenizer.from_pretrained(folder or gpt2)
+    if gpt2.is_dir():
+        tokenizer = AutoTokenizer.from_pretrained(gpt2)
         tokenizer.add_special_tokens({"additional_special_tokens": ["<|im_start|>", "<|im_end|>"]})
     else:
         tokenizer = build_tokenizer().train_new_from_iterator(map(render_chat, chats), 1000, show_progress=False)
@@ -150,16 +169,31 @@ def format_rows(chats: Iterable[Chat]) -> Iterator[str]:
     return (json.dumps({"messages": chat}) + "\n" for chat in chats)
 
 
-def measure_tokenizer(tokenizer: "PreTrainedTokenizerBase", chats: Sequence[Chat]) -> float:
-    """Returns the tokens/s of the tokenizer alone."""
-    texts = list(map(render_chat, chats))
-    started = time.perf_counter()
-    encodings = tokenizer.backend_tokenizer.encode_batch_fast(texts, add_special_tokens=False)
-    return sum(len(encoding.ids) for encoding in encodings) / (time.perf_counter() - started)
+def list_templates(smollm2: str) -> dict[str, Template]:
+    """Returns the compared templates by name, given the source of SmolLM2's."""
+    turn = smollm2[smollm2.index("{{'<|im_start|>' + message") : smollm2.index("{% endfor %}")]
+    tagged_turn = (
+        "{% if message['role'] == 'assistant' %}{% generation %}TURN{% endgeneration %}{% else %}TURN{% endif %}"
+    )
+    trl = Path(str(distribution("trl").locate_file("trl/chat_templates")))
+    return {
+        "SmolLM2": Template(smollm2, smollm2.replace(turn, tagged_turn.replace("TURN", turn))),
+        "Qwen 3": Template((trl / "qwen3.jinja").read_text(), (trl / "qwen3_training.jinja").read_text()),
+    }
 
 
-def measure_datasets_map(tokenizer: "PreTrainedTokenizerBase", chats: Sequence[Chat]) -> float:
-    """Returns the tokens/s of `datasets.map`, without the time that it needs for eight conversations."""
+def make_chats(num_chats: int, num_turns: int) -> list[Chat]:
+    """Returns chats whose turns repeat only after thousands of others."""
+    exchanges = load_chats()
+    random.Random(0).shuffle(exchanges)
+    endless = cycle(exchanges)
+    return [list(chain.from_iterable(islice(endless, num_turns))) for _ in range(num_chats)]
+
+
+def time_datasets_map(
+    tokenizer: "PreTrainedTokenizerBase", template: str, chats: Sequence[Chat], num_processes: int | None
+) -> tuple[float, int]:
+    """Returns the seconds that `datasets.map` takes without its setup, and the number of tokens."""
     import datasets
 
     datasets.disable_caching()
@@ -167,79 +201,82 @@ def measure_datasets_map(tokenizer: "PreTrainedTokenizerBase", chats: Sequence[C
 
     def encode(batch: dict[str, Any]) -> dict[str, Any]:
         encoded = tokenizer.apply_chat_template(
-            batch["messages"], chat_template=CHATML_WITH_MASKS, return_dict=True, return_assistant_tokens_mask=True
+            batch["messages"], chat_template=template, return_dict=True, return_assistant_tokens_mask=True
         )
         return {"input_ids": encoded["input_ids"], "assistant_masks": encoded["assistant_masks"]}
 
     seconds = []
-    for part in (chats[:8], chats):
+    for part in ([chat[:2] for chat in chats[:8]], chats):
         dataset = datasets.Dataset.from_dict({"messages": part})
-        with set_default_variables({"TOKENIZERS_PARALLELISM": "false"}):
-            started = time.perf_counter()
-            tokenized = dataset.map(encode, batched=True, num_proc=NUM_CPUS, remove_columns=["messages"])
-            seconds.append(time.perf_counter() - started)
-    return sum(map(len, tokenized["input_ids"])) / (seconds[1] - seconds[0])
+        started = time.perf_counter()
+        tokenized = dataset.map(encode, batched=True, num_proc=num_processes, remove_columns=["messages"])
+        seconds.append(time.perf_counter() - started)
+    return seconds[1] - seconds[0], pc.sum(pc.list_value_length(tokenized.data["input_ids"])).as_py()
 
 
-def tokenize_with_raylm(file: Path, tokenizer_folder: Path) -> int:
-    """Reads all windows of a file with an empty cache, as a run with `training.num_epochs` does. Returns the number of
-    tokens."""
-    from raylm.data.dataset import Use, open_dataset
-    from raylm.data.streaming.window_reader import WindowReader, split_into_windows
-    from raylm.data.tokenization.source import TokenizerSource
+def prepare_raylm(folder: Path, chats: Sequence[Chat], *, on_ray: bool) -> Callable[[], float]:
+    """Returns a function that tokenizes the chats with the tokenizer in `folder`, and returns the seconds it took."""
+    file = folder / "chats.jsonl"
+    file.write_text("".join(format_rows(chats)))
+    cache = folder / "cache"
+    config = DataConfig.model_validate({"train": str(file), "cache": str(cache), "max_seq_len": MAX_SEQ_LEN})
+    files = open_dataset(config.train, Use.EXAMPLES, "data", config=config, model=TokenizerSource(str(folder), MODEL))
+    reader = WindowReader(split_into_windows(files, folder, uses_ray="always" if on_ray else "never"), "benchmark")
 
-    with tempfile.TemporaryDirectory() as scratch:
-        config = DataConfig.model_validate({"train": str(file), "cache": scratch})
-        source = TokenizerSource(str(tokenizer_folder), "benchmark")
-        files = open_dataset(config.train, Use.EXAMPLES, "data", config=config, model=source)
-        dataset = split_into_windows(files, Path(scratch))
-        return sum(report.tokens for _, report in WindowReader(dataset, "benchmark").read_all())
+    def tokenize() -> float:
+        shutil.rmtree(cache)
+        started = time.perf_counter()
+        num_used = sum(report.used for _, report in reader.read_all())
+        seconds = time.perf_counter() - started
+        assert num_used == len(chats)
+        assert reader.origin.startswith("tokenized")
+        return seconds
+
+    return tokenize
 
 
-def measure_raylm(file: Path, tokenizer_folder: Path) -> tuple[float, float]:
-    """Returns the tokens/s of two passes. The first includes starting Ray."""
-    started = time.perf_counter()
-    with connect_to_ray(None, num_cpus=NUM_CPUS):
-        num_tokens = tokenize_with_raylm(file, tokenizer_folder)
-        repeated = time.perf_counter()
-        tokenize_with_raylm(file, tokenizer_folder)
-        ended = time.perf_counter()
-        tokenize_with_raylm(file.with_stem("few"), tokenizer_folder)
-        setup_s = time.perf_counter() - ended
-        return num_tokens / (repeated - started), num_tokens / (ended - repeated - setup_s)
+def compare(
+    tokenizer: "PreTrainedTokenizerBase", template: Template, chats: Sequence[Chat], num_rounds: int, *, on_ray: bool
+) -> dict[str, list[float]]:
+    """Returns each side's tokens/s in each round."""
+    num_tokens = 0
+
+    def time_peer() -> float:
+        nonlocal num_tokens
+        seconds, num_tokens = time_datasets_map(tokenizer, template.tagged, chats, NUM_CPUS if on_ray else None)
+        return seconds
+
+    with tempfile.TemporaryDirectory() as folder:
+        tokenizer.chat_template = template.original
+        tokenizer.save_pretrained(folder)
+        time_raylm = prepare_raylm(Path(folder), chats, on_ray=on_ray)
+        time_raylm()
+        gc.freeze()  # else each garbage collection would visit all chats
+        seconds = take_turns({"raylm": time_raylm, "datasets.map": time_peer}, num_rounds)
+    return summarize_rounds(seconds, lambda each: num_tokens / each)
 
 
 def main() -> None:
+    from transformers import AutoTokenizer
+
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--tokenizer")
-    parser.add_argument("--rows", type=int, default=120_000)
-    parser.add_argument("--turns", type=int, default=1, help="assistant turns in each conversation")
+    parser.add_argument("--exchanges", type=int, default=2000, help="questions and answers for one thread")
+    parser.add_argument("--rows", type=int, default=30_000, help="chats for two processes")
     parser.add_argument("--rounds", type=int, default=NUM_ROUNDS)
     options = parser.parse_args()
-    exchanges = cycle(load_chats())
-    chats = [list(chain.from_iterable(islice(exchanges, options.turns))) for _ in range(options.rows)]
-    tokenizer = load_tokenizer(chats, options.tokenizer)
-    first_pass_rates: list[float] = []
-    with tempfile.TemporaryDirectory() as scratch:
-        file = Path(scratch) / "chats.jsonl"
-        file.write_text("".join(format_rows(chats)))
-        file.with_stem("few").write_text("".join(format_rows(chats[:8])))
-        tokenizer_folder = Path(scratch) / "tokenizer"
-        tokenizer.save_pretrained(tokenizer_folder)
-        gc.freeze()  # else each garbage collection would visit all conversations
-
-        def measure_second_pass() -> float:
-            first, second = measure_raylm(file, tokenizer_folder)
-            first_pass_rates.append(first)
-            return second
-
-        turns = {
-            "raylm": measure_second_pass,
-            "datasets.map": lambda: measure_datasets_map(tokenizer, chats),
-            "the tokenizer alone": lambda: measure_tokenizer(tokenizer, chats),
-        }
-        rates = take_turns(turns, options.rounds)
-    print(json.dumps({"rounds": {"tokens/s": {**rates, "raylm, with the start of Ray": first_pass_rates}}}))
+    os.environ.update(ONE_THREAD)
+    tokenizer = AutoTokenizer.from_pretrained(MODEL, model_max_length=MAX_SEQ_LEN)
+    templates = list_templates(tokenizer.chat_template)
+    rounds = {}
+    for name, template in templates.items():
+        for num_turns in TURNS:
+            chats = make_chats(options.exchanges // num_turns, num_turns)
+            quantity = f"tokens/s, one thread, {name}, {num_turns}-turn chats"
+            rounds[quantity] = compare(tokenizer, template, chats, options.rounds, on_ray=False)
+    with connect_to_ray(None, num_cpus=NUM_CPUS):
+        chats = make_chats(options.rows, 1)
+        rounds["tokens/s"] = compare(tokenizer, templates["SmolLM2"], chats, options.rounds, on_ray=True)
+    print(json.dumps({"rounds": rounds}))
 
 
 if __name__ == "__main__":
