@@ -16,11 +16,13 @@ _NEVER = 2**30
 @contextmanager
 def pause_collection() -> Iterator[None]:
     """Turns the garbage collector off for the block."""
+    was_enabled = gc.isenabled()
     gc.disable()
     try:
         yield
     finally:
-        gc.enable()
+        if was_enabled:
+            gc.enable()
 
 
 @contextmanager
