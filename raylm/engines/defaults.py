@@ -35,6 +35,10 @@ ROLLOUT_GPU_SHARE = 0.9
 """How much of its part of a GPU an engine takes in online training."""
 CUDA_BYTES = 2**30
 """Room for the CUDA context and NCCL's buffers, which an engine creates before it checks the free memory."""
+CPU_BLOCK_SIZE = 32
+"""Tokens per KV cache block. Prompts share only whole blocks, so vLLM's 128 on CPUs would miss most system prompts.
+This is the smallest size that all of its CPU attention kernels take. For a hybrid model, vLLM raises it to the next
+multiple that holds a recurrent state."""
 
 
 def prepare_engine(folder: str, arguments: Mapping[str, Any], *, use_gpu: bool) -> dict[str, Any]:
@@ -61,6 +65,8 @@ def prepare_engine(folder: str, arguments: Mapping[str, Any], *, use_gpu: bool) 
             # With full CUDA graphs, vLLM refuses to start unless it has room for the states of `max_num_seqs`
             # sequences, which is 256 or more by default: 12 GiB for Qwen3.5-27B (vllm-project/vllm#34094).
             defaults["compilation_config"] = {"cudagraph_mode": "PIECEWISE"}
+    elif not _has_latent_attention(folder, arguments.get("revision")):
+        defaults["block_size"] = CPU_BLOCK_SIZE
     changes = {name: value for name, value in defaults.items() if arguments.get(name) is None}
     if arguments.get("trust_remote_code"):
         changes["trust_remote_code"] = _may_need_own_code(folder, arguments)
@@ -145,3 +151,9 @@ def _has_recurrent_state(folder: str, revision: str | None) -> bool:
     """Returns whether a model has Mamba or linear-attention layers. They all have a setting for their convolution."""
     config = read_config_json(folder, revision)
     return any("conv" in key.split("_") for key in config.get("text_config") or config)
+
+
+def _has_latent_attention(folder: str, revision: str | None) -> bool:
+    """Returns whether a model has DeepSeek's kind of attention, whose CPU kernels may dictate the block size."""
+    config = read_config_json(folder, revision)
+    return any(key in ("kv_lora_rank", "q_lora_rank") for key in config.get("text_config") or config)

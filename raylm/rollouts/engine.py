@@ -62,8 +62,6 @@ _GPU_REMEDY = (
 )
 _MAX_CONCURRENCY = 100_000
 """Maximum number of concurrent requests to an engine. vLLM queues them."""
-_CPU_BLOCK_SIZE = 32
-"""Tokens per block of the prefix cache. vLLM's default on CPUs is 128, so shorter prompts would not be shared."""
 
 
 class Prompt(NamedTuple):
@@ -377,8 +375,6 @@ class RolloutEngine:
             share = self._gpu_fraction * ROLLOUT_GPU_SHARE
             options["gpu_memory_utilization"] = fit_gpu_share(share, self._rollout_config.engine)
             options["enable_sleep_mode"] = self._can_sleep
-        else:
-            options["block_size"] = _CPU_BLOCK_SIZE
         if adapter:
             num_versions = 2 + self._rollout_config.max_staleness  # a new one loads before the oldest is unloaded
             options |= make_lora_arguments(adapter.rank, max_loras=num_versions, on_cpu=not self._gpu_fraction)

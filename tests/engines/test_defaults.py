@@ -37,7 +37,8 @@ def test_a_gpu_engine_samples_without_flashinfer_unless_the_user_asks_for_it(tin
 
 def test_only_unset_arguments_get_a_default(tiny_model_dir: Path) -> None:
     folder = str(tiny_model_dir)
-    assert prepare_engine(folder, {"max_model_len": None}, use_gpu=False) == {"max_model_len": -1}
+    assert prepare_engine(folder, {"max_model_len": None}, use_gpu=False) == {"max_model_len": -1, "block_size": 32}
+    assert prepare_engine(folder, {"block_size": 128}, use_gpu=False) == {"max_model_len": -1}
     own = {"max_model_len": 64, "gpu_memory_utilization": 0.5}
     assert prepare_engine(folder, own, use_gpu=True) == {"gdn_prefill_backend": "triton"}
     assert prepare_engine(folder, own | {"gdn_prefill_backend": "flashinfer"}, use_gpu=True) == {}
@@ -47,6 +48,11 @@ def test_a_hybrid_model_needs_no_room_for_the_states_of_256_sequences(published:
     folder = str(published("qwen3_5"))
     assert prepare_engine(folder, {}, use_gpu=True)["compilation_config"] == {"cudagraph_mode": "PIECEWISE"}
     assert "compilation_config" not in prepare_engine(folder, {"max_num_seqs": 32}, use_gpu=True)
+
+
+def test_vllm_chooses_the_block_size_for_latent_attention(tmp_path: Path) -> None:
+    (tmp_path / "config.json").write_text(json.dumps({"text_config": {"kv_lora_rank": 512}}))
+    assert "block_size" not in prepare_engine(str(tmp_path), {}, use_gpu=False)
 
 
 def test_an_engine_does_not_inherit_the_allocator_of_the_worker_that_starts_it(ray_cluster: Any) -> None:

@@ -32,7 +32,7 @@ from raylm.serving.proxy import HttpProxy
 from raylm.serving.server import run_server
 from tests.data.support import bot, call, chat, result
 from tests.serving.admission_support import LIMITED_KEY, SENTINEL, self_signed
-from tests.serving.servers import KEY, Running
+from tests.serving.servers import KEY, MODEL, Running
 from tests.support.ports import free_port
 from tests.support.processes import command_line, is_running
 
@@ -95,6 +95,16 @@ def test_completions(server: Running) -> None:
     answer = server.client().completions.create(model="tiny-llama", prompt="hello", max_tokens=5, temperature=0)
     assert answer.usage is not None
     assert answer.usage.completion_tokens == 5
+
+
+def test_a_short_shared_prefix_is_cached(server: Running) -> None:
+    shared = list(range(100, 140))
+    hits = []
+    for question in ([5, 6], [7, 8]):
+        body = {"model": MODEL, "prompt": shared + question, "max_tokens": 1}
+        server.get("/v1/completions", "POST", json=body).raise_for_status()
+        hits.append(server.metrics()["vllm:prefix_cache_hits_total"])
+    assert hits[1] - hits[0] == 32
 
 
 def test_tokenization_is_the_models_own(server: Running, tokenizer: Any) -> None:

@@ -66,7 +66,7 @@ def expected(base: Path, made: Path, tmp_path_factory: pytest.TempPathFactory) -
 def settings_of(folder: Path, *options: str) -> list[str]:
     """Returns the settings that all servers of this module have."""
     (folder / "key").write_text(KEY + "\n")
-    settings = [f"api_key_file={folder / 'key'}", "kv_cache_gib=0.2", "dtype=float32", "engine.block_size=32"]
+    settings = [f"api_key_file={folder / 'key'}", "kv_cache_gib=0.2", "dtype=float32"]
     return [*settings, "engine.enable_prompt_tokens_details=true", *options]
 
 
