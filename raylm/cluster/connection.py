@@ -21,7 +21,7 @@ from raylm.cluster.discovery import (
     make_connection_error,
     reach_cluster,
 )
-from raylm.cluster.local_ray import start_local_ray
+from raylm.cluster.local_ray import QUIET_ENVIRONMENT, start_local_ray
 from raylm.cluster.ray_internals import has_started_ray, keep_sigterm_handler, require_token
 from raylm.errors import ClusterError
 from raylm.utils.cores import count_cores
@@ -43,6 +43,7 @@ LOCAL_ENVIRONMENT = {
     "RAY_TRAIN_V2_ENABLED": "1",
     "RAY_TRAIN_ENABLE_PREEMPTION_WATCHER": "0",  # would start a process per run to watch for preemption
     _USAGE: "0",
+    **QUIET_ENVIRONMENT,
 }
 WORKER_ENVIRONMENT = {
     "OMP_WAIT_POLICY": "PASSIVE",  # spinning threads make a shared machine many times slower

@@ -12,7 +12,13 @@ from pathlib import Path
 from types import ModuleType
 
 from raylm.cluster.gpus import list_avoided_gpus, read_visible_gpus
-from raylm.cluster.ray_internals import ignore_uv_run, keep_sigterm_handler, size_object_store, stop_failed_node
+from raylm.cluster.ray_internals import (
+    ignore_uv_run,
+    keep_sigterm_handler,
+    size_object_store,
+    skip_monitors,
+    stop_failed_node,
+)
 from raylm.errors import ClusterError, first_line
 from raylm.utils.cores import read_free_host_bytes
 from raylm.utils.environment import set_variables
@@ -23,6 +29,16 @@ logger = logging.getLogger(__name__)
 
 _LONGEST_SOCKET = "ray/session_2026-12-24_18-00-00_000000_4194304/sockets/plasma_store"
 """The longest socket path that Ray creates without a dashboard, relative to RAY_TMPDIR. The last number is a PID."""
+QUIET_ENVIRONMENT = {
+    # Statistics about tasks, event loops and processes, which only a dashboard would show.
+    "RAY_task_events_report_interval_ms": "0",
+    "RAY_event_stats": "0",
+    "REPORTER_UPDATE_INTERVAL_MS": "60000",
+    # The default is 0.1. Starting or stopping a replica takes several rounds, so a longer wait would be noticeable.
+    "RAY_SERVE_CONTROL_LOOP_INTERVAL_S": "0.5",
+    "RAY_SERVE_METRICS_EXPORT_INTERVAL_MS": "2000",  # Ray only collects them every 10 s
+}
+"""Cuts the housekeeping that would take CPU time from a server or a run. Metrics collection stays on."""
 
 
 def start_local_ray(ray: ModuleType, num_cpus: int) -> None:
@@ -46,6 +62,7 @@ def start_local_ray(ray: ModuleType, num_cpus: int) -> None:
             with (
                 keep_sigterm_handler(),
                 ignore_uv_run(),
+                skip_monitors(),
                 _keep_token_private(),
                 _set_executable(python),
                 set_variables(variables),

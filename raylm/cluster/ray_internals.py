@@ -133,6 +133,20 @@ def require_token() -> Iterator[None]:
         read_mode()
 
 
+@contextmanager
+def skip_monitors() -> Iterator[None]:
+    """Keeps `ray.init` from starting the autoscaler, and the process that polls log files to print them in the driver.
+    `ray start` has options for both, but `ray.init` doesn't."""
+    from ray._private import parameter
+
+    ray_params = parameter.RayParams
+    vars(parameter)["RayParams"] = partial(ray_params, no_monitor=True, include_log_monitor=False)
+    try:
+        yield
+    finally:
+        vars(parameter)["RayParams"] = ray_params
+
+
 def size_object_store(free_bytes: int) -> int:
     """Returns Ray's default object store size for this much memory. Ray itself misses nested cgroups, like Slurm's."""
     from ray._private.utils import resolve_object_store_memory

@@ -43,7 +43,7 @@ from raylm.utils.silence import log_when_silent
 
 logger = logging.getLogger(__name__)
 
-_POLL_S = 2.0
+_POLL_S = 10.0  # each poll makes the Serve controller describe every application
 
 
 @dataclass(frozen=True, slots=True)

@@ -57,6 +57,8 @@ with connection.connect_to_ray(None, num_cpus=4) as ray:
     assert ray.cluster_resources()["object_store_memory"] == 3 * 10**8
     names = [process.name() for process in psutil.Process().children(recursive=True)]
     assert "ray::IDLE" not in names, names
+    commands = [" ".join(process.cmdline()) for process in psutil.Process().children()]
+    assert not any("monitor.py" in command for command in commands), commands
 """
 
 

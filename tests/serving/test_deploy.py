@@ -78,6 +78,7 @@ def test_only_one_at_a_time_changes_the_application(ray_cluster: Any, monkeypatc
             pytest.raises(ServingError, match=r"another raylm command is changing the application 'raylm'\. Wait"),
         ):
             delete_deployment()
+    monkeypatch.setattr("raylm.serving.locks.has_started_ray", lambda: False)  # as on a cluster
     address = ray_cluster.get_runtime_context().gcs_address
     holds = f"""
 import os, ray

@@ -48,8 +48,7 @@ _SKIP_REASON = f"vLLM is not installed. {WHY_NO_VLLM}"
 
 
 class SharedProcesses:
-    """The clusters and servers of the current group. They stop with it, because an idle Ray uses a quarter of a
-    core."""
+    """The clusters and servers of the current group. They stop with it, because even an idle Ray uses CPU time."""
 
     def __init__(self) -> None:
         self._stack = ExitStack()
