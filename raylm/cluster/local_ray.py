@@ -16,7 +16,7 @@ from raylm.cluster.ray_internals import (
     ignore_uv_run,
     keep_sigterm_handler,
     size_object_store,
-    skip_monitors,
+    skip_log_monitor,
     stop_failed_node,
 )
 from raylm.errors import ClusterError, first_line
@@ -62,7 +62,7 @@ def start_local_ray(ray: ModuleType, num_cpus: int) -> None:
             with (
                 keep_sigterm_handler(),
                 ignore_uv_run(),
-                skip_monitors(),
+                skip_log_monitor(),
                 _keep_token_private(),
                 _set_executable(python),
                 set_variables(variables),

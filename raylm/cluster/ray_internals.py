@@ -134,13 +134,13 @@ def require_token() -> Iterator[None]:
 
 
 @contextmanager
-def skip_monitors() -> Iterator[None]:
-    """Keeps `ray.init` from starting the autoscaler, and the process that polls log files to print them in the driver.
-    `ray start` has options for both, but `ray.init` doesn't."""
+def skip_log_monitor() -> Iterator[None]:
+    """Keeps `ray.init` from starting the process that polls the log files for the driver, even with
+    `log_to_driver=False`. `ray start` has an option for this, but `ray.init` doesn't."""
     from ray._private import parameter
 
     ray_params = parameter.RayParams
-    vars(parameter)["RayParams"] = partial(ray_params, no_monitor=True, include_log_monitor=False)
+    vars(parameter)["RayParams"] = partial(ray_params, include_log_monitor=False)
     try:
         yield
     finally:

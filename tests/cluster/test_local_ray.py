@@ -58,7 +58,7 @@ with connection.connect_to_ray(None, num_cpus=4) as ray:
     names = [process.name() for process in psutil.Process().children(recursive=True)]
     assert "ray::IDLE" not in names, names
     commands = [" ".join(process.cmdline()) for process in psutil.Process().children()]
-    assert not any("monitor.py" in command for command in commands), commands
+    assert not any("log_monitor.py" in command for command in commands), commands
 """
 
 
