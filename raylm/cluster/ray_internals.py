@@ -133,6 +133,20 @@ def require_token() -> Iterator[None]:
         read_mode()
 
 
+@contextmanager
+def skip_log_monitor() -> Iterator[None]:
+    """Keeps `ray.init` from starting the process that polls the log files for the driver, even with
+    `log_to_driver=False`. `ray start` has an option for this, but `ray.init` doesn't."""
+    from ray._private import parameter
+
+    ray_params = parameter.RayParams
+    vars(parameter)["RayParams"] = partial(ray_params, include_log_monitor=False)
+    try:
+        yield
+    finally:
+        vars(parameter)["RayParams"] = ray_params
+
+
 def size_object_store(free_bytes: int) -> int:
     """Returns Ray's default object store size for this much memory. Ray itself misses nested cgroups, like Slurm's."""
     from ray._private.utils import resolve_object_store_memory
