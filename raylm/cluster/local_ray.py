@@ -11,7 +11,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from types import ModuleType
 
-from raylm.cluster.gpus import list_avoided_gpus, read_visible_gpus
+from raylm.cluster.gpus import hide_busy_gpus
 from raylm.cluster.ray_internals import (
     ignore_uv_run,
     keep_sigterm_handler,
@@ -52,11 +52,9 @@ def start_local_ray(ray: ModuleType, num_cpus: int) -> None:
     python = make_shell_safe_python()
     variables = {"RAY_TMPDIR": temp_dir}
     num_gpus = count_usable_gpus()
-    if num_gpus and (avoided := list_avoided_gpus(read_visible_gpus(), os.environ)):
-        free = [str(index) for index in range(num_gpus) if index not in avoided]
-        num_gpus = len(free)
-        variables |= {"CUDA_VISIBLE_DEVICES": ",".join(free), "CUDA_DEVICE_ORDER": "PCI_BUS_ID"}
-        logger.info("skipping the busy GPUs %s (set CUDA_VISIBLE_DEVICES to choose your own)", avoided)
+    if num_gpus and (hiding := hide_busy_gpus()):
+        variables |= hiding
+        num_gpus = len(hiding["CUDA_VISIBLE_DEVICES"].split(","))
     for attempt in (1, 2):
         try:
             with (
