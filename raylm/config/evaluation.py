@@ -21,12 +21,21 @@ MetricName = Literal[
     "loss_per_completion",
     "reward",
     "exact_match",
+    "precision",
+    "recall",
+    "f1",
+    "parses",
+    "field_accuracy",
     "chrf",
+    "bleu",
+    "rouge_l",
     "finished",
     "win_rate",
 ]
 Margins = dict[str, Annotated[float, Field(ge=0, allow_inf_nan=False)]]
-ANSWER_METRICS = ("exact_match", "chrf", "finished")
+OPEN_ANSWER_METRICS = ("chrf", "bleu", "rouge_l", "finished")
+"""Metrics that need the whole answer, even if it's far longer than the reference."""
+ANSWER_METRICS = ("exact_match", "precision", "recall", "f1", "parses", "field_accuracy", *OPEN_ANSWER_METRICS)
 """Metrics for which the model generates an answer to each row of a dataset."""
 
 
@@ -153,7 +162,7 @@ class EvaluateConfig(BatchSamplingConfig, InferenceConfig):
     """Number of short sample completions to generate for the report, for each dataset that only gets a loss."""
     rewards: RewardSources = ()
     """Reward functions (`file.py:name`) or reward models. If set, the model generates completions for `data` and is
-    scored by mean reward instead of loss. In Python, you can pass the functions directly."""
+    scored by mean reward and any `metrics`, instead of loss. In Python, you can pass the functions directly."""
     judge: JudgeConfig | None = None
     """A model or a server's URL that picks the better of the two models' answers to `data`, as in `judge=MODEL`. The
     result is `win_rate` instead of the loss."""
@@ -161,10 +170,9 @@ class EvaluateConfig(BatchSamplingConfig, InferenceConfig):
     """System prompt for conversations and chat tasks that don't have one, applied to both models. Default: the
     `data.system` exported with `model`. For a server, that's only known for losses and multiple-choice tasks."""
     metrics: tuple[MetricName, ...] = ()
-    """Metrics to report. `exact_match`, `chrf` and `finished` (the share that end by themselves) score generated
-    answers to `data`. `loss` is the negative log-likelihood in nats per token; `loss_per_byte` is comparable across
-    tokenizers. Default: accuracy for tasks and preference pairs, loss and perplexity for other datasets, and
-    also `exact_match` if the references are labels."""
+    """Metrics to report (docs/evaluation.md#scoring-answers). `loss` is the negative log-likelihood in nats per token;
+    `loss_per_byte` is comparable across tokenizers. Default: accuracy for tasks and preference pairs, and loss and
+    perplexity for other datasets. If the references are labels, JSON objects or lists, answers are scored too."""
     margin: Margins = {}
     """The largest acceptable drop in a metric, as in `margin.exact_match=0.05` for five points. `--fail-if worse` then
     only passes if the 95% interval rules out a larger one."""

@@ -5,6 +5,7 @@ import math
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
+from typing import Literal
 
 from typing_extensions import TypedDict  # pydantic needs this one before Python 3.12
 
@@ -13,6 +14,10 @@ from raylm.storage.files import write_atomically
 from raylm.storage.paths import AnyPath
 from raylm.stored.reader import Stored
 from raylm.utils.keys import compute_key
+
+KindName = Literal["labels", "objects", "lists", "text"]
+ItemCounts = dict[str, tuple[int, int, int]]
+"""Class -> the numbers of an answer's right items, of all its items, and of its reference's items."""
 
 
 class RowResult(TypedDict, total=False):
@@ -33,16 +38,22 @@ class RowResult(TypedDict, total=False):
     expected: str | int
     answer: str | int | None
     text: str
+    kind: KindName  # of the task's references
+    common_reference: str  # on a loss's rows that have the most common reference, if references often repeat
     label: str  # the reference, if the references are labels
     named_labels: list[str | None]  # the first and the last label in the answer
     judgments: list[str]  # with the new answer as A, and then as B
     # Scores
     correct: bool
     exact_match: bool
+    parses: bool
+    item_counts: ItemCounts
     finished: bool
     wins: bool
     chrf: float
-    best_chrf: float  # if the answer went on like its reference
+    bleu: float
+    rouge_l: float
+    best_scores: dict[str, float]  # of those three, if the answer went on like its reference
     reward: float
     rewards: dict[str, float]  # unweighted, by source, if there are several
     follows_order: bool  # the judge chose the same position in both orders

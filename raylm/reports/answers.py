@@ -8,7 +8,7 @@ from raylm.utils.formatting import format_count
 Spans = list[tuple[str, bool]]
 """A text in pieces, each with whether it's highlighted as a difference."""
 
-_MAX_LISTED = {"label": 3, "field": 5}
+_MAX_LISTED = {"label": 3, "field": 5, "item": 3}
 """A field can only be wrong in five ways, so they're all listed."""
 
 
@@ -36,39 +36,53 @@ class ShownAnswers:
 
 @dataclass(frozen=True, slots=True)
 class PartAccuracy:
-    """How the models did on the rows whose reference has a certain label or JSON field.
+    """How the models did on the rows whose reference has a certain label, JSON field or list item.
 
     Attributes:
         accuracy: Model -> the share of these rows that it got right, the new model last.
         mistakes: What the new model did instead -> how often, the most common first.
+        precision: For a label that the new model gave, the share of those answers that were right.
     """
 
     name: str
     num_rows: int
     accuracy: dict[str, float]
     mistakes: dict[str, int]
+    precision: float | None = None
 
 
 @dataclass(frozen=True, slots=True)
 class Breakdown:
-    """The accuracy for each label or JSON field, worst first.
+    """The accuracy for each label, JSON field or list item, worst first.
 
     Attributes:
-        parsed: Model -> the share of its answers that parse as a JSON object. Empty for labels.
-        invented: The new model's fields that no reference has -> how often, the most common first.
+        parsed: Model -> the share of its answers that are a JSON object without a code fence. Only for fields.
+        invented: The new model's fields or items that no reference has -> how often, the most common first.
+        num_reordered: Number of the new model's lists that have the right items in another order.
     """
 
-    kind: Literal["label", "field"]
+    kind: Literal["label", "field", "item"]
     parts: list[PartAccuracy]
     parsed: dict[str, float] = field(default_factory=dict)
     invented: dict[str, int] = field(default_factory=dict)
+    num_reordered: int = 0
+
+    @property
+    def title(self) -> str:
+        """What the table's percentages are."""
+        return f"{'accuracy' if self.kind == 'field' else 'recall'} by {self.kind}, worst first"
 
     @property
     def table(self) -> list[list[str]]:
         """The cells of a table. The first row has the headings."""
-        rows = [[self.kind, "rows", *self.parts[0].accuracy, "most common mistakes"]]
+        models = list(self.parts[0].accuracy)
+        has_precision = any(part.precision is not None for part in self.parts)
+        extra = [f"precision of {models[-1]}"] if has_precision else []
+        rows = [[self.kind, "rows", *models, *extra, "most common mistakes"]]
         for part in self.parts:
             shares = [f"{share:.1%}" for share in part.accuracy.values()]
+            if has_precision:
+                shares.append("" if part.precision is None else f"{part.precision:.1%}")
             mistakes = _format_most_common(part.mistakes, _MAX_LISTED[self.kind])
             rows.append([part.name, f"{part.num_rows:,}", *shares, mistakes])
         return rows
@@ -78,7 +92,11 @@ class Breakdown:
         """What the table can't say about JSON answers."""
         shares = ", ".join(f"{model} {share:.1%}" for model, share in self.parsed.items())
         invented = _format_most_common(self.invented, _MAX_LISTED["field"])
-        notes = {"valid JSON objects": shares, "fields that no reference has": invented}
+        notes = {
+            "valid JSON without a code fence": shares,
+            f"{self.kind}s that no reference has": invented,
+            "wrong only in their order": format_count(self.num_reordered, "answer") if self.num_reordered else "",
+        }
         return [f"{subject}: {text}" for subject, text in notes.items() if text]
 
 

@@ -68,6 +68,22 @@ def convert_run_answers(evaluation: Tree) -> None:
         evaluation["answers"] = {"all tasks": _convert_answers(rows)} if rows else {}
 
 
+def add_row_kind(row: Tree) -> None:
+    """Rows used to have no kind. Labels were marked, and JSON objects were recognized by their text."""
+    if "kind" in row:
+        return
+    if "label" in row:
+        row["kind"] = "labels"
+    elif row.keys() & {"exact_match", "correct"} and "choices" not in row and str(row.get("expected")).startswith("{"):
+        row["kind"] = "objects"
+
+
+def rename_best_chrf(row: Tree) -> None:
+    """chrF used to be the only score with a best case."""
+    if "best_chrf" in row:
+        row["best_scores"] = {"chrf": row.pop("best_chrf")}
+
+
 def complete_settings(attempt: Tree) -> None:
     """Up to format 15, an attempt left out some of its defaults, and didn't say which values were given."""
     if "given" in attempt:

@@ -35,7 +35,7 @@ def check_margins(margins: Mapping[str, float], metrics: Collection[str]) -> Non
         if name not in metrics:
             remedy = f"Add it to metrics, or use one of: {join_names(sorted(metrics))}."
             raise ConfigError(f"margin.{name}", "isn't one of this evaluation's metrics.", remedy)
-        if METRICS[name].is_accuracy and margin >= 1:
+        if METRICS[name].is_share and margin >= 1:
             raise ConfigError(
                 f"margin.{name}", "would allow any drop.", f"For {margin:g} points, use {margin / 100:g}."
             )

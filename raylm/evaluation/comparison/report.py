@@ -6,7 +6,6 @@ from dataclasses import dataclass, field, replace
 from types import MappingProxyType
 from typing import Literal
 
-from raylm.config.evaluation import ANSWER_METRICS
 from raylm.errors import DataError, join_names
 from raylm.evaluation.comparison.statistics import (
     METRICS,
@@ -30,8 +29,9 @@ from raylm.evaluation.comparison.truncation import (
     settle_unknown,
 )
 from raylm.evaluation.comparison.verdicts import UnusedRows, Verdict, decide_verdict, group_unused
-from raylm.evaluation.kinds.labels import find_most_common_label, may_be_guessing
-from raylm.evaluation.results import Results, RowResult, list_dataset_tasks, name_dataset
+from raylm.evaluation.kinds.detection import find_most_common_answer, may_be_guessing, read_kind
+from raylm.evaluation.kinds.labels import Labels
+from raylm.evaluation.results import ANSWERED, JUDGED, Results, RowResult, list_dataset_tasks, name_dataset
 from raylm.utils.formatting import align_columns, format_count
 
 Unused = dict[str, dict[str, list[UnusedRows]]]
@@ -48,6 +48,12 @@ _DOUBTS = {
 }
 _GUESSING = "the new model may be guessing: its answers fit their own references no better than shuffled ones"
 _TESTED_VERDICTS = ("better", "worse", "within noise")
+_NO_GAIN = "the loss is lower, but that gets no verdict, because the answers show no gain"
+_FORM_METRICS = ("finished", "parses")
+"""These can't make a model better, since an empty answer finishes, and an empty object parses."""
+_TRADED_METRICS = ("precision", "recall")
+"""One can be bought with the other, so they only get a verdict if the user asks for them."""
+_SAME_TEST = {"perplexity": "loss", "field_accuracy": "recall"}
 _BY_POSITION = "the judge chose by position in most pairs. Use a stronger judge"
 
 
@@ -64,7 +70,8 @@ class TaskResult:
         chance: The accuracy of guessing, such as always giving the most common label.
         difference: New minus old; None for one model, except that a reward model is compared with chance.
         verdict: `better`, `worse`, `within noise`, `cannot tell`, or `may be guessing` in place of `better`; empty
-            without a difference, for `rewards/NAME`, and if `finished` has improved.
+            without a difference, for `rewards/NAME` and informative metrics, and if only the answers' form or their
+            loss has improved.
         max_drop: How much worse the new model could be, at 95% confidence and however its unknown rows turn out.
             Negative if it's better throughout, and None if the interval can't be trusted.
         remarks: What else a reader should know about the task's rows.
@@ -119,15 +126,15 @@ def summarize_results(
         with_ties = _summarize_tasks(models, metrics, trained_ids, "worst with ties")
         results = list(map(_weigh_endings, results, best, worst, with_ties))
     *_, new = models.values()
-    return _flag_guessing(results, new, trained_ids)
+    return _withhold_loss_gains(_flag_guessing(results, new, trained_ids), new)
 
 
 def _flag_guessing(
     results: Sequence[TaskResult], new: Results, trained_ids: Mapping[str, Collection[int]]
 ) -> list[TaskResult]:
-    """Withholds `better` from every metric of a dataset whose labels the new model only guesses.
+    """Withholds `better` from every metric of a dataset whose answers the new model only guesses.
 
-    A base model rarely answers with a bare label, so any fine-tune would beat it just by learning the format.
+    A base model rarely answers with a bare label or list, so any fine-tune would beat it just by learning the format.
     """
     guessed = set()
     for task, lines in new.items():
@@ -137,6 +144,23 @@ def _flag_guessing(
     tasks = list_dataset_tasks(guessed)
     return [
         replace(result, verdict="may be guessing") if result.verdict == "better" and result.task in tasks else result
+        for result in results
+    ]
+
+
+def _withhold_loss_gains(results: Sequence[TaskResult], new: Results) -> list[TaskResult]:
+    """Withholds `better` from the loss of a dataset whose answers were scored too, and show no gain."""
+    answered = [
+        result
+        for result in results
+        if result.task.endswith((ANSWERED, JUDGED)) and not any("nats" in line for line in new[result.task])
+    ]
+    with_gain = {name_dataset(result.task) for result in answered if result.verdict == "better"}
+    without_gain = {name_dataset(result.task) for result in answered} - with_gain
+    return [
+        replace(result, verdict="", remarks=[*result.remarks, _NO_GAIN])
+        if result.verdict == "better" and result.task in without_gain and METRICS[result.metric].value == "nats"
+        else result
         for result in results
     ]
 
@@ -168,7 +192,7 @@ def _summarize_tasks(
     for task in tasks:
         trained = trained_ids.get(task, ()) if others or _is_reward_model(first[task]) else ()
         results += _summarize_task(task, _select_task(models, task), metrics, trained, ending)
-    return _add_verdicts(results)
+    return _add_verdicts(results, untested=set(_TRADED_METRICS) - set(metrics))
 
 
 def find_unused(models: Mapping[str, Results]) -> Unused:
@@ -293,9 +317,9 @@ def _summarize_sources(total: TaskResult, aligned: Sequence[Sequence[RowResult]]
 
 def _list_remarks(lines: Sequence[RowResult]) -> list[str]:
     remarks = []
-    if most_common := find_most_common_label(lines):
-        label, share = most_common
-        remarks.append(f"always answering {label} would be right for {share:.1%} of the rows")
+    if most_common := find_most_common_answer(lines):
+        answer, share = most_common
+        remarks.append(f"always answering {answer} would be right for {share:.1%} of the rows")
     if (num_groups := count_groups(lines)) < len(lines):
         remarks.append(f"the {len(lines):,} rows count as {num_groups:,}, because some share a prompt or a document")
     if num_divided := sum("is_divided" in line for line in lines):
@@ -353,9 +377,12 @@ def _select_metrics(old: Sequence[RowResult], new: Sequence[RowResult], names: S
     """
     available = [name for name, metric in METRICS.items() if metric.value in old[0] and metric.value in new[0]]
     if chosen := [name for name in names if name in available]:
-        return chosen
+        return ["reward", *chosen] if "reward" in available and "reward" not in chosen else chosen
+    kind, _ = read_kind(new)
     if "exact_match" in available:
-        return [name for name in ANSWER_METRICS if name in available and (name != "chrf" or "label" not in new[0])]
+        return [name for name in ("reward", *kind.default_metrics, "finished") if name in available]
+    if "accuracy" in available and kind is not Labels:  # a benchmark's numbers repeat too, but they aren't classes
+        return ["accuracy", *(name for name in kind.default_metrics if name in available)]
     for name in ("accuracy", "reward", "win_rate"):
         if name in available:
             return [name]
@@ -374,17 +401,18 @@ def _have_same(old: Sequence[RowResult], new: Sequence[RowResult], *keys: str) -
     return all(before.get(key) == after.get(key) for before, after in zip(old, new, strict=True) for key in keys)
 
 
-def _add_verdicts(results: Sequence[TaskResult]) -> list[TaskResult]:
+def _add_verdicts(results: Sequence[TaskResult], *, untested: Collection[str]) -> list[TaskResult]:
     """Adds the verdicts. With many tasks and metrics, some differences would be significant by chance, so all p-values
     are corrected together."""
+    tested = METRICS.keys() - untested
     p_values: dict[tuple[str, str], float] = {}
     for result in sorted(results, key=lambda result: result.metric != "loss"):
-        if result.difference and result.metric in METRICS:
+        if result.difference and result.metric in tested:
             p_values.setdefault(name_test(result), result.difference.p_value)
     corrected = dict(zip(p_values, correct_p_values(list(p_values.values())), strict=True))
     judged = []
     for result in results:
-        if result.difference and result.metric in METRICS:
+        if result.difference and result.metric in tested:
             p_value = corrected[name_test(result)]
             is_better = (result.difference.value > 0) == METRICS[result.metric].higher_is_better
             verdict = decide_verdict(p_value, is_better=is_better, num_groups=result.groups, num_tests=len(corrected))
@@ -393,15 +421,15 @@ def _add_verdicts(results: Sequence[TaskResult]) -> list[TaskResult]:
                 result = replace(result, problem="")
             if result.problem:
                 verdict = "cannot tell"
-            is_only_stopping = result.metric == "finished" and verdict == "better"  # an empty answer finishes, too
-            result = replace(result, verdict="" if is_only_stopping else verdict, difference=difference)
+            is_only_form = result.metric in _FORM_METRICS and verdict == "better"
+            result = replace(result, verdict="" if is_only_form else verdict, difference=difference)
         judged.append(result)
     return judged
 
 
 def name_test(result: TaskResult) -> tuple[str, str]:
     """Returns the task and metric that a result tests. Perplexity is only the loss on another scale."""
-    return result.task, "loss" if result.metric == "perplexity" else result.metric
+    return result.task, _SAME_TEST.get(result.metric, result.metric)
 
 
 def build_results_table(results: Sequence[TaskResult]) -> list[list[str]]:
@@ -438,7 +466,7 @@ def _format_interval(metric: str, estimate: Estimate, *, sign: str = "") -> str:
 
 def format_metric(metric: str, value: float, *, sign: str = "") -> str:
     """Formats a metric's value. Pass `sign="+"` to prefix positive values with a plus sign."""
-    if metric in METRICS and METRICS[metric].is_accuracy:
+    if metric in METRICS and METRICS[metric].is_share:
         return f"{value:{sign}.1%}"
     return f"{value:{sign}.4g}"
 

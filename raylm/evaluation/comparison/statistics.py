@@ -11,12 +11,14 @@ import math
 from collections import Counter
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
-from typing import Literal
+from typing import Literal, get_args
 
 import numpy as np
 
 from raylm.errors import ConfigError, join_names
-from raylm.evaluation.kinds.labels import find_most_common_label
+from raylm.evaluation.comparison.item_scores import ItemScore, compute_item_score
+from raylm.evaluation.kinds.detection import find_most_common_answer
+from raylm.evaluation.kinds.text import TextMetric
 from raylm.evaluation.results import RowResult
 
 Z = 1.959964
@@ -25,22 +27,25 @@ SIGNIFICANCE = 0.05
 """A difference with a p-value below this counts as better or worse. Anything else is within noise."""
 MIN_ROWS = 10
 """Minimum number of independent rows for a verdict."""
+_Accuracy = Literal["correct", "exact_match", "parses", "finished", "wins"]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Metric:
-    """A ratio of two sums over rows.
+    """A ratio of two sums over rows, or a score of their items.
 
     Attributes:
         value: Key of the numerator in the result of a row.
         size: Key of the denominator. Without it, the metric is the mean of the rows.
+        item_score: What to compute from `item_counts`.
         exp: Whether the metric is the exponential of the ratio.
         low: The smallest possible value.
         high: The largest possible value.
     """
 
-    value: Literal["correct", "nats", "reward", "exact_match", "chrf", "finished", "wins"]
+    value: _Accuracy | TextMetric | Literal["nats", "reward", "item_counts"]
     size: Literal["tokens", "bytes"] | None = None
+    item_score: ItemScore | None = None
     exp: bool = False
     low: float = 0.0
     high: float = math.inf
@@ -48,7 +53,12 @@ class Metric:
     @property
     def is_accuracy(self) -> bool:
         """Whether rows are right or wrong."""
-        return self.value in ("correct", "exact_match", "finished", "wins")
+        return self.value in get_args(_Accuracy)
+
+    @property
+    def is_share(self) -> bool:
+        """Whether it's shown as a percentage."""
+        return self.is_accuracy or self.item_score is not None
 
     @property
     def higher_is_better(self) -> bool:
@@ -64,9 +74,21 @@ METRICS = {
     "loss_per_completion": Metric(value="nats"),
     "reward": Metric(value="reward", low=-math.inf),
     "exact_match": Metric(value="exact_match"),
+    "precision": Metric(value="item_counts", item_score="precision", high=1.0),
+    "recall": Metric(value="item_counts", item_score="recall", high=1.0),
+    "f1": Metric(value="item_counts", item_score="f1", high=1.0),
+    "parses": Metric(value="parses"),
+    "field_accuracy": Metric(value="item_counts", item_score="recall", high=1.0),
     "chrf": Metric(value="chrf", high=100.0),
+    "bleu": Metric(value="bleu", high=100.0),
+    "rouge_l": Metric(value="rouge_l", high=100.0),
     "finished": Metric(value="finished"),
     "win_rate": Metric(value="wins"),
+}
+_NEEDS = {
+    **dict.fromkeys(("precision", "recall", "f1"), "labels, JSON objects or lists"),
+    "parses": "JSON objects or lists",
+    "field_accuracy": "JSON objects",
 }
 
 
@@ -97,6 +119,8 @@ def check_metrics(requested: Sequence[str], available: Collection[str]) -> None:
             remedy = f"Use one of: {join_names(sorted(available))}."
             if name == "accuracy" and "reward" not in available:
                 remedy = "For the share of correct answers to your data, set metrics=exact_match."
+            elif name in _NEEDS and "chrf" in available:
+                remedy = f"It needs references that are {_NEEDS[name]}. {remedy}"
             raise ConfigError("metrics", f"none of these tasks or datasets has {name}.", remedy)
 
 
@@ -124,8 +148,7 @@ def compare_paired(metric: Metric, old: Sequence[RowResult], new: Sequence[RowRe
     after, new_left_out = _compute_ratio(metric, new)
     change = after - before
     if _is_proportion(metric, [*old, *new]):
-        pairs = zip(old, new, strict=True)
-        gains = _sum_groups(new, [new_line[metric.value] - old_line[metric.value] for old_line, new_line in pairs])
+        gains = _sum_groups(new, _list_values(metric, new) - _list_values(metric, old))
         low, high = _estimate_gain(gains, _measure_groups(new))
         return Difference(change, low, high, compute_sign_flip_p_value(gains))
     error = _compute_standard_error(new_left_out - old_left_out)
@@ -177,9 +200,9 @@ def correct_p_values(p_values: Sequence[float]) -> list[float]:
 
 
 def compute_chance_accuracy(lines: Sequence[RowResult]) -> float | None:
-    """Returns the accuracy of guessing: at random or, if all questions have the same choices or labels, by always
-    picking the most common answer. None for other rows."""
-    if most_common := find_most_common_label(lines):
+    """Returns the accuracy of guessing: at random or, if all questions have the same choices or references often
+    repeat, by always picking the most common answer. None for other rows."""
+    if most_common := find_most_common_answer(lines):
         return most_common[1]
     sizes = [len(line.get("choices", ())) for line in lines]
     if min(sizes, default=0) < 2:
@@ -221,11 +244,18 @@ def _run_t_test(change: float, error: float, count: float) -> float:
 
 def _compute_ratio(metric: Metric, lines: Sequence[RowResult]) -> tuple[float, np.ndarray]:
     """Returns the metric, and (groups,) what it would be without each group."""
-    values = _sum_groups(lines, [line[metric.value] for line in lines])
+    if metric.item_score:
+        return compute_item_score(metric.item_score, lines)
+    values = _sum_groups(lines, _list_values(metric, lines))
     sizes = _sum_groups(lines, [line[metric.size] if metric.size else 1 for line in lines])
     ratio = float(values.sum() / sizes.sum())
     left_out = (values.sum() - values) / np.maximum(1, sizes.sum() - sizes)
     return (math.exp(ratio), np.exp(left_out)) if metric.exp else (ratio, left_out)
+
+
+def _list_values(metric: Metric, lines: Sequence[RowResult]) -> np.ndarray:
+    """Returns (rows,) float64: the numerators of a ratio."""
+    return np.array([line[metric.value] for line in lines], np.float64)
 
 
 def _compute_standard_error(left_out: np.ndarray) -> float:
@@ -242,7 +272,7 @@ def _measure_groups(lines: Sequence[RowResult]) -> np.ndarray:
     return _sum_groups(lines, [1] * len(lines))
 
 
-def _sum_groups(lines: Sequence[RowResult], values: Sequence[float]) -> np.ndarray:
+def _sum_groups(lines: Sequence[RowResult], values: Sequence[float] | np.ndarray) -> np.ndarray:
     """Returns (groups,) float64, given a value for each line."""
     numbers: dict[str | int, int] = {}
     groups = [numbers.setdefault(line.get("group", position), len(numbers)) for position, line in enumerate(lines)]

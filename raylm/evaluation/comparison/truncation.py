@@ -4,10 +4,10 @@ Every answer is graded as it stands. But one that ran out of tokens may have end
 or a failed reward could go either way, so a verdict has to hold however those rows turn out.
 """
 
-import json
 import re
 from collections.abc import Sequence
 
+from raylm.evaluation.comparison.item_scores import assume_all_found, assume_none_found
 from raylm.evaluation.comparison.statistics import METRICS, Difference, Metric, count_groups
 from raylm.evaluation.results import RowResult, is_counted
 from raylm.inference.backends.protocol import Completion
@@ -29,17 +29,6 @@ def is_unfinished(completion: Completion) -> bool:
     text = _ITEM_NUMBER.sub(r"\1", completion.parsed.answer or completion.parsed.text)
     ending = text[-max(len(text) // 4, _MIN_REPEATED_CHARS) :]
     return completion.finish_reason == "length" and not (text and ending in text[:-1])
-
-
-def may_become(start: str, expected: str) -> bool:
-    """Returns whether an answer that starts like this could still equal the expected one."""
-    start = start.strip()
-    if expected.startswith(("{", "[")) and start.startswith(expected[0]):  # keys may come in any order
-        try:
-            return json.JSONDecoder().raw_decode(start)[1] == len(start)
-        except (ValueError, RecursionError):
-            return True
-    return re.sub(r"[\s,]", "", expected.lower()).startswith(re.sub(r"[\s,]", "", start.lower()))
 
 
 def fill_failed_rewards(models: Sequence[Sequence[RowResult]]) -> list[list[RowResult]]:
@@ -75,10 +64,10 @@ def settle_unknown(
     best = [line.copy() for line in favored]
     worst = [line.copy() for line in other]
     for row in list_unknown(metric, favored, other):
-        highest = best[row].get("best_chrf", high) if metric.value == "chrf" else high
-        for line, score in ((best[row], highest), (worst[row], low)):
+        highest = best[row].get("best_scores", {}).get(metric.value, high)
+        for line, score, assume in ((best[row], highest, assume_all_found), (worst[row], low, assume_none_found)):
             if metric.value in line.get("unknown", ()):
-                line[metric.value] = score
+                line[metric.value] = assume(line["item_counts"]) if metric.item_score else score
     for row in tied:
         best[row][metric.value] = worst[row][metric.value]
     return best, worst

@@ -6,7 +6,7 @@ from difflib import SequenceMatcher
 from os.path import commonprefix
 
 from raylm.data.problems import as_utf8
-from raylm.evaluation.kinds.labels import normalize_answer
+from raylm.evaluation.kinds.answers import normalize_answer, remove_fence
 from raylm.reports.answers import Spans
 
 _TOKEN = re.compile(r"[^\W_\u3040-\u9fff]+|\s+|.")
@@ -52,7 +52,7 @@ def shorten_spans(spans: Spans) -> str:
 
 def _format_json(text: str) -> str:
     try:
-        return as_utf8(json.dumps(json.loads(text), ensure_ascii=False, sort_keys=True))
+        return as_utf8(json.dumps(json.loads(remove_fence(text)), ensure_ascii=False, sort_keys=True))
     except (ValueError, RecursionError):  # thousands of digits or brackets, from a model that loops
         return text
 

@@ -6,7 +6,9 @@ from typing import Literal
 from raylm.evaluation.comparison.report import TaskResult
 from raylm.evaluation.comparison.truncation import TRUNCATED
 from raylm.evaluation.display.differences import mark_differences, shorten_spans
-from raylm.evaluation.kinds.breakdown import build_breakdown
+from raylm.evaluation.kinds.base import ITEM_METRICS
+from raylm.evaluation.kinds.detection import build_breakdown
+from raylm.evaluation.kinds.text import TextMetric
 from raylm.evaluation.results import Results, RowResult, is_counted
 from raylm.reports.answers import ShownAnswers, ShownText, TaskAnswers
 from raylm.utils.formatting import align_columns, format_count
@@ -15,6 +17,7 @@ _SHOWN_ROWS = 100
 """Maximum number of answers to a task on the page."""
 _PRINTED_ROWS = 3
 _PRINTED_PARTS = 5
+_TEXT_TITLES: dict[TextMetric, str] = {"chrf": "chrF", "bleu": "BLEU", "rouge_l": "ROUGE-L"}
 _MARK_ORDER = ("", "wrong", "unknown", "right")
 
 
@@ -44,7 +47,7 @@ def format_answers(answers: Mapping[str, TaskAnswers]) -> list[str]:
     lines = []
     for task, shown in answers.items():
         if breakdown := shown.breakdown:
-            lines += ["", f"{task}: accuracy by {breakdown.kind}, worst first"]
+            lines += ["", f"{task}: {breakdown.title}"]
             lines += align_columns(breakdown.table[: 1 + _PRINTED_PARTS])
             if rest := breakdown.parts[_PRINTED_PARTS:]:
                 lines.append(f"… and {format_count(len(rest), f'more {breakdown.kind}')} in the report")
@@ -94,7 +97,8 @@ def _show_row(names: Sequence[str], row: Sequence[RowResult], metrics: Collectio
 
 def _mark(line: RowResult, metrics: Collection[str]) -> str:
     """Returns `right`, `wrong` or `unknown`, or "" for an answer that only has a score."""
-    key: Literal["correct", "exact_match"] = "exact_match" if "exact_match" in metrics else "correct"
+    needs_match = not {"exact_match", *ITEM_METRICS, "field_accuracy"}.isdisjoint(metrics) and "correct" not in line
+    key: Literal["correct", "exact_match"] = "exact_match" if needs_match else "correct"
     if key not in line:
         return ""
     if key in line.get("unknown", ()):
@@ -112,10 +116,9 @@ def _list_grades(line: RowResult, other: RowResult, metrics: Collection[str]) ->
         grades.append("tie" if line["wins"] == other["wins"] else judgment)
     elif "reward" in line:
         grades.append(f"reward {line['reward']:.4g}")
-    elif "chrf" in metrics:
-        grades.append(f"chrF {line['chrf']:.1f}")
     elif "nats" in line and "correct" not in line:
         grades.append(f"loss {-_get_score(line):.4g}")
+    grades += [f"{title} {line[name]:.1f}" for name, title in _TEXT_TITLES.items() if name in metrics]
     if TRUNCATED in line.get("notes", ()):
         grades.append("cut off")
     return [grade for grade in grades if grade]

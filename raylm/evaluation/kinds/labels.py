@@ -1,31 +1,41 @@
-"""Decides when two answers are the same, recognizes label data, and tests whether a model only guesses its labels."""
+"""References that name a class: short ones, many of which repeat."""
 
-import json
 import re
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
-from contextlib import suppress
-from decimal import MAX_EMAX, MAX_PREC, MIN_EMIN, Context, Decimal, InvalidOperation
+from dataclasses import replace
 
-import numpy as np
-
+from raylm.evaluation.kinds.answers import identify_value, normalize_answer, often_repeat
+from raylm.evaluation.kinds.base import (
+    ITEM_METRICS,
+    Kind,
+    ModelLines,
+    Outcomes,
+    is_cut_off,
+    is_right,
+    list_parts,
+    shorten_name,
+)
+from raylm.evaluation.kinds.guessing import fits_shuffled_references
 from raylm.evaluation.results import RowResult
+from raylm.reports.answers import Breakdown
 
 _MAX_LABEL_CHARS = 64
 _MAX_LABEL_WORDS = 8
 """Banking77's longest intent has eight. Anything longer is a canned reply, whose wording needn't fit the question."""
-_MIN_SHARING_RATIO = 0.25
-"""In 40 rows from 77 classes, only about 40% share their label with another row."""
 _WORD_PART = "[A-Za-z0-9_-]"
 """Not all letters, because Chinese and Japanese don't separate words."""
-_EXACT = Context(prec=MAX_PREC, Emin=MIN_EMIN, Emax=MAX_EMAX)
-_NUM_SHUFFLES = 2000
-_MAX_LUCKY_SHARE = 0.025
-"""How often a guesser may pass the test: as often as an equal model may be called better."""
 
 
-class Labels:
-    """A task's labels. Case, spacing and a final full stop don't tell them apart."""
+class Labels(Kind):
+    """A task's labels. Case, spacing and a final full stop don't tell them apart.
+
+    Precision, recall and F1 are means over the labels. An answer that isn't a label is a miss for its reference.
+    """
+
+    name = "labels"
+    default_metrics = ("exact_match", "f1")
+    own_metrics = ITEM_METRICS
 
     def __init__(self, references: Iterable[str]) -> None:
         self._spellings: dict[str, str] = {}
@@ -34,6 +44,13 @@ class Labels:
         longest_first = sorted(map(_remove_full_stop, self._spellings.values()), key=len, reverse=True)
         patterns = [f"(?i:{re.escape(label)})" if len(label) > 1 else re.escape(label) for label in longest_first]
         self._mention = re.compile(f"(?<!{_WORD_PART})(?:{'|'.join(patterns)})(?!{_WORD_PART})")
+
+    @staticmethod
+    def fits(rows: Sequence[tuple[str, str]]) -> bool:
+        """Returns whether references are labels, given each row's group and reference."""
+        if any(len(text) > _MAX_LABEL_CHARS or len(text.split()) > _MAX_LABEL_WORDS for _, text in rows):
+            return False
+        return often_repeat((group, text and _identify_label(text)) for group, text in rows)
 
     def get(self, answer: str) -> str | None:
         """Returns the label that an answer equals, as its first reference spells it."""
@@ -44,72 +61,65 @@ class Labels:
         mentions = [answer] if self.get(answer) else self._mention.findall(answer) or [answer]
         return [self.get(mentions[0]), self.get(mentions[-1])]
 
+    def recognizes(self, answer: str) -> bool:
+        """See `Kind.recognizes`."""
+        return any(self.find(answer))
 
-def are_labels(rows: Iterable[tuple[str, str]]) -> bool:
-    """Returns whether there are at least two references, all short, and many questions share theirs with another.
+    def matches(self, reference: str, answer: str) -> bool:
+        """See `Kind.matches`."""
+        return _identify_label(answer) == _identify_label(reference)
 
-    Args:
-        rows: Each row's group and reference, which may be empty. They're read only until one is long.
-    """
-    distinct = set()
-    for group, reference in rows:
-        if len(reference) > _MAX_LABEL_CHARS or len(reference.split()) > _MAX_LABEL_WORDS:
-            return False
-        distinct.add((group, reference and _identify_label(reference)))
-    counts = Counter(label for _, label in distinct if label)
-    num_sharing = sum(count for count in counts.values() if count > 1)
-    return len(counts) > 1 and num_sharing > _MIN_SHARING_RATIO * len(distinct)
+    def grade(self, reference: str, answer: str) -> RowResult:
+        """See `Kind.grade`."""
+        label = self.get(reference) or reference
+        predicted = self.get(answer)
+        classes = filter(None, (label, predicted))
+        counts = {
+            name: (int(name == label == predicted), int(name == predicted), int(name == label)) for name in classes
+        }
+        return {"kind": self.name, "label": label, "named_labels": self.find(answer), "item_counts": counts}
 
+    @classmethod
+    def find_most_common(cls, lines: Sequence[RowResult]) -> tuple[str, float]:
+        """See `Kind.find_most_common`."""
+        ((label, count),) = Counter(line["label"] for line in lines).most_common(1)
+        return label, count / len(lines)
 
-def find_most_common_label(lines: Sequence[RowResult]) -> tuple[str, float] | None:
-    """Returns the most common label and its share of the rows, or None for other data."""
-    counts = Counter(line["label"] for line in lines if "label" in line)
-    return next(((label, count / len(lines)) for label, count in counts.most_common(1)), None)
+    @classmethod
+    def may_be_guessing(cls, lines: Sequence[RowResult]) -> bool:
+        """See `Kind.may_be_guessing`."""
+        readings = zip(*([[label] for label in line["named_labels"]] for line in lines), strict=True)
+        return fits_shuffled_references([[line["label"]] for line in lines], *readings)
 
-
-def may_be_guessing(lines: Sequence[RowResult]) -> bool:
-    """Returns whether a model's labels match their own references no more often than they match shuffled ones.
-
-    This permutation test is blind to class imbalance, so a useful classifier passes even if it scores below the most
-    common label. It takes one row from each group, and is False for other data.
-    """
-    rows = {line.get("group", line["id"]): line for line in lines if "label" in line}.values()
-    if not rows:
-        return False
-    numbers: dict[str | None, int] = {}
-    expected = np.array([numbers.setdefault(line["label"], len(numbers)) for line in rows])
-    named = np.array([[numbers.get(label, -1) for label in line["named_labels"]] for line in rows]).T
-
-    def count_matches(references: np.ndarray) -> int:
-        return int((named == references).sum(axis=1).max())
-
-    num_matches = count_matches(expected)
-    rng = np.random.default_rng(0)
-    num_as_good = sum(count_matches(rng.permutation(expected)) >= num_matches for _ in range(_NUM_SHUFFLES))
-    return num_as_good > _MAX_LUCKY_SHARE * _NUM_SHUFFLES
+    @classmethod
+    def build_breakdown(cls, models: ModelLines) -> Breakdown:
+        """Returns each label's recall, and the new model's precision."""
+        *_, new = models.values()
+        answered = Counter(name for line in new for name, counts in line.get("item_counts", {}).items() if counts[1])
+        found = Counter(name for line in new for name, counts in line.get("item_counts", {}).items() if counts[0])
+        parts = list_parts({model: _list_outcomes(lines) for model, lines in models.items()}, {})
+        precisions = {name: found[name] / count for name, count in answered.items()}
+        return Breakdown("label", [replace(part, precision=precisions.get(part.name)) for part in parts])
 
 
-def normalize_answer(answer: str) -> object:
-    """Returns the value to compare: parsed JSON, a number (1,000 equals 1000.0), or else lowercase text."""
-    if answer.lstrip().startswith(("{", "[")):
-        with suppress(ValueError, RecursionError, InvalidOperation):
-            return json.loads(answer, parse_int=_parse_json_number, parse_float=_parse_json_number)
-    digits = re.sub(r"(,|\{,\})(?=\d{3}(?!\d)|$)", "", answer).replace("\N{MINUS SIGN}", "-")
-    with suppress(InvalidOperation):
-        number = Decimal(digits)
-        if number.is_finite() and not re.match(r"0\d", digits):  # with a leading zero, it's an ID or a ZIP code
-            return number
-    return " ".join(answer.lower().split())
+def _list_outcomes(lines: Sequence[RowResult]) -> Outcomes:
+    outcomes: dict[str, list[str | None]] = defaultdict(list)
+    for line in lines:
+        outcomes[line["label"]].append(None if is_right(line) else _name_confusion(line))
+    return outcomes
+
+
+def _name_confusion(line: RowResult) -> str:
+    if is_cut_off(line):
+        return "cut off"
+    if line["label"] in line["named_labels"]:
+        return "extra text"
+    return shorten_name(line["named_labels"][-1] or str(line["answer"] or "no answer"))
 
 
 def _identify_label(text: str) -> str:
-    value = normalize_answer(_remove_full_stop(text))
-    return json.dumps(value, sort_keys=True, default=lambda number: str(number.normalize(_EXACT)))
+    return identify_value(normalize_answer(_remove_full_stop(text)))
 
 
 def _remove_full_stop(text: str) -> str:
     return re.sub(r"(?<=[^.])[.\u3002]$", "", text.strip())
-
-
-def _parse_json_number(text: str) -> tuple[Decimal]:
-    return (Decimal(text),)  # a bare 1 would equal true

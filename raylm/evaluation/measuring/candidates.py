@@ -8,7 +8,7 @@ from contextlib import closing
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from raylm.config.evaluation import WHOLE_ANSWER, EvaluateConfig, TaskConfig
+from raylm.config.evaluation import OPEN_ANSWER_METRICS, WHOLE_ANSWER, EvaluateConfig, TaskConfig
 from raylm.config.inference import InferenceConfig, SamplingConfig
 from raylm.config.rollout import AUTO_MAX_TOKENS
 from raylm.data.schema import IMAGE_MARK, Message
@@ -163,10 +163,10 @@ def check_image_support(candidate: Candidate, jobs: Sequence[Job], sampling: Sam
 
 def _count_needed_tokens(config: EvaluateConfig, job: Job, task: TaskConfig) -> int:
     """Returns the default limit. An answer that has to equal its reference is decided once it's longer than that."""
-    has_other_metrics = job.source_rows and (config.judge or {"chrf", "finished"} & set(config.metrics))
+    has_other_metrics = job.source_rows and (config.judge or set(OPEN_ANSWER_METRICS) & set(config.metrics))
     if has_other_metrics or task.rewards or task.pattern != WHOLE_ANSWER or job.rows[0].is_correct:
         return AUTO_MAX_TOKENS
-    longest = max(len(question.choices[0].encode()) for question in job.rows)  # a token has at least one byte
+    longest = job.count_longest_reference()  # a token has at least one byte
     return min(longest + _SPARE_TOKENS, AUTO_MAX_TOKENS)
 
 

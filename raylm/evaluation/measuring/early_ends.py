@@ -7,7 +7,9 @@ of the limit, and only the answers that could still turn out right are redone wi
 from collections.abc import Mapping
 from dataclasses import replace
 
-from raylm.evaluation.comparison.truncation import may_become
+from raylm.evaluation.kinds.answers import may_become
+from raylm.evaluation.kinds.lists import Lists
+from raylm.evaluation.kinds.objects import Objects
 from raylm.evaluation.questions.jobs import Job
 from raylm.evaluation.questions.tasks import Question
 from raylm.inference.backends.protocol import Completion, Refusal, Request
@@ -32,14 +34,16 @@ def select_undecided(
     """Returns the full requests of the rows whose grade could differ from that of their first pass's result."""
     if not job.has_short_answers:
         return {}
-    return {row.id: requests[row.id] for row in job.rows if _is_undecided(row, results[row.id])}
+    # Another row's label lowers the precision. JSON is recognized by its start instead.
+    longest = 0 if job.kind in (Objects, Lists) else job.count_longest_reference()
+    return {row.id: requests[row.id] for row in job.rows if _is_undecided(row, results[row.id], longest)}
 
 
-def _is_undecided(question: Question, result: Completion | Refusal) -> bool:
+def _is_undecided(question: Question, result: Completion | Refusal, longest: int) -> bool:
     if isinstance(result, Refusal) or result.finish_reason == "stop":
         return False
     answer = result.parsed.answer
     reference = question.reference or question.choices[0]
     longest_stop = max((len(stop.encode()) for stop in question.stop), default=0)  # its start may end the answer
-    room = len(reference.encode()) + longest_stop + _SPARE_BYTES
+    room = longest + longest_stop + _SPARE_BYTES
     return len("".join(answer.split()).encode()) <= room or may_become(answer, reference)

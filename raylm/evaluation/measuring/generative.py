@@ -6,7 +6,7 @@ Completions are graded anew each time, so a changed pattern, metric or reward ne
 import json
 import math
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import closing
 from dataclasses import replace
 from typing import TYPE_CHECKING
@@ -22,11 +22,13 @@ from raylm.data.formats.reasoning import ReasoningMarkers, split_reasoning
 from raylm.data.templates.resolve import PLAIN, find_reasoning_markers
 from raylm.engines.vllm_engine import load_engine_tokenizer
 from raylm.errors import ConfigError, DataError
-from raylm.evaluation.comparison.truncation import FAILED_REWARD, TRUNCATED, is_unfinished, may_become
-from raylm.evaluation.kinds.labels import Labels, normalize_answer
+from raylm.evaluation.comparison.truncation import FAILED_REWARD, TRUNCATED, is_unfinished
+from raylm.evaluation.kinds.answers import may_become, normalize_answer
+from raylm.evaluation.kinds.base import Kind
+from raylm.evaluation.kinds.text import TEXT_METRICS, compute_chrf
 from raylm.evaluation.measuring.stopping import cut_at_stop_string, may_restate
 from raylm.evaluation.questions.jobs import Job
-from raylm.evaluation.questions.tasks import DATASET_PROMPT, Question, build_messages, format_content
+from raylm.evaluation.questions.tasks import Question, build_messages, format_content
 from raylm.evaluation.results import Results, RowResult, is_counted
 from raylm.inference.backends.codec import locate_tokenizer_files
 from raylm.inference.backends.protocol import Completion, Refusal, Request, make_row_sampling
@@ -85,21 +87,23 @@ def grade_job(
     scores = (
         _score_with_rewards(config, model, task, answered) if answered and task.rewards and not job.is_judged else {}
     )
-    labels = _list_labels(job, [completion for _, completion in answered])
+    kind = _prepare_kind(job, [completion for _, completion in answered])
     for question, completion in answered:
         if job.is_judged:
             line = _prepare_for_judge(question, completion)
-        elif task.rewards:
-            line = _grade_reward(task, question, completion, scores[question.id])
-        elif task.prompt == DATASET_PROMPT:
-            line = grade_answer(task, question, completion, may_think=may_think)
+        elif job.compares_answers:
+            line = grade_answer(task, question, completion, config.metrics, may_think=may_think)
             if "finished" in config.metrics:  # otherwise, the engine may have stopped it, or its limit may be short
                 line["finished"] = completion.finish_reason == "stop" and question.id not in stopped
+            if task.rewards and is_counted(line):
+                line = _add_reward(line, _grade_reward(task, question, completion, scores[question.id]))
+        elif task.rewards:
+            line = _grade_reward(task, question, completion, scores[question.id])
         else:
             line = grade_completion(task, question, completion, may_think=may_think)
-        if labels and question.reference and is_counted(line):
+        if kind and question.reference and is_counted(line):
             answer = completion.parsed.answer if task.rewards else str(line["answer"] or "")
-            _grade_label(line, labels, question, answer)
+            _grade_by_kind(line, kind, question, answer)
         if is_counted(line):
             notes = {TRUNCATED: completion.finish_reason == "length", _STOPPED: question.id in stopped}
             line["notes"] = [*line.get("notes", ()), *(note for note, applies in notes.items() if applies)]
@@ -148,42 +152,67 @@ def grade_completion(
     }
 
 
-def grade_answer(task: TaskConfig, question: Question, completion: Completion, *, may_think: bool = False) -> RowResult:
-    """Returns a dataset row's exact match and chrF. The arguments are `grade_completion`'s."""
-    from sacrebleu import sentence_chrf
-
-    reference = question.reference
-    if not reference:
+def grade_answer(
+    task: TaskConfig,
+    question: Question,
+    completion: Completion,
+    metrics: Collection[str] = (),
+    *,
+    may_think: bool = False,
+) -> RowResult:
+    """Returns a dataset row's exact match and chrF, and BLEU and ROUGE-L if they're in `metrics`. `expected` is the
+    closest of its references. The other arguments are `grade_completion`'s."""
+    if not question.reference:
         return {"id": question.id, "error": "has no text answer to compare with.", "error_kind": "empty"}
-    line = grade_completion(task, replace(question, choices=(reference,)), completion, may_think=may_think)
+    references = (question.reference, *question.other_references)
+    lines = [
+        grade_completion(task, replace(question, choices=(reference,)), completion, may_think=may_think)
+        for reference in references
+    ]
+    answer = str(lines[0]["answer"] or "")
+    line = max(lines, key=lambda each: (each["correct"], compute_chrf(answer, [str(each["expected"])])))
+    line["unknown"] = ["exact_match"] if any(each["unknown"] for each in lines) else []
     line["exact_match"] = line.pop("correct")
-    line["unknown"] = ["exact_match"] if line["unknown"] else []
-    line["chrf"] = sentence_chrf(str(line["answer"] or ""), [reference]).score
     start = _get_certain_answer(completion, may_think=may_think)
-    if is_unfinished(completion) and len(start) < len(reference):
-        line["unknown"].append("chrf")
-        line["best_chrf"] = max(line["chrf"], sentence_chrf(start + reference[len(start) :], [reference]).score)
+    endings = [
+        start + text[len(start) :] for text in references if len(start) < len(text) and is_unfinished(completion)
+    ]
+    for name, compute in TEXT_METRICS.items():
+        if name == "chrf" or name in metrics:
+            line[name] = compute(answer, references)
+            if endings:
+                line["unknown"].append(name)
+                best = max(compute(text, references) for text in (answer, *endings))
+                line.setdefault("best_scores", {})[name] = best
     return line
 
 
-def _list_labels(job: Job, completions: Sequence[Completion]) -> Labels | None:
-    """Returns a job's labels, unless a reward or a judge grades answers that mostly don't name one."""
+def _add_reward(compared: RowResult, rewarded: RowResult) -> RowResult:
+    """Returns a row with both results. If the reward has no opinion, the row isn't counted."""
+    if not is_counted(rewarded):
+        return rewarded
+    notes = [*compared["notes"], *rewarded.get("notes", ())]
+    return rewarded | compared | {"unknown": compared["unknown"] + rewarded["unknown"], "notes": notes}
+
+
+def _prepare_kind(job: Job, completions: Sequence[Completion]) -> Kind | None:
+    """Returns the grader for a job's kind, unless only a reward or a judge grades answers that mostly aren't of it."""
     assert job.task is not None
-    if not job.has_labels:
-        return None
-    labels = Labels(question.reference for question in job.rows)
-    if not (job.task.rewards or job.is_judged):
-        return labels
-    num_naming = sum(any(labels.find(completion.parsed.answer)) for completion in completions)
-    return labels if num_naming > len(completions) / 2 else None
+    kind = job.kind(question.reference for question in job.rows)
+    if job.compares_answers or not (job.task.rewards or job.is_judged):
+        return kind
+    num_recognized = sum(kind.recognizes(completion.parsed.answer) for completion in completions)
+    return kind if num_recognized > len(completions) / 2 else None
 
 
-def _grade_label(line: RowResult, labels: Labels, question: Question, answer: str) -> None:
-    line["label"] = labels.get(question.reference) or question.reference
-    line["named_labels"] = labels.find(answer)
+def _grade_by_kind(line: RowResult, kind: Kind, question: Question, answer: str) -> None:
+    graded = kind.grade(question.reference, answer)
+    line.update(graded)
     for key in ("exact_match", "correct"):
-        if key in line and not question.is_correct and labels.get(answer) == line["label"]:
-            line[key] = True
+        if key in line and not question.is_correct:
+            line[key] = line[key] or kind.matches(question.reference, answer)
+            if key in line["unknown"]:
+                line["unknown"] += sorted(graded.keys() & {"parses", "item_counts"})
 
 
 def _get_certain_answer(completion: Completion, *, may_think: bool) -> str:

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from raylm.config.data import DataConfig, EvalSourceConfig
-from raylm.config.evaluation import ANSWER_METRICS, EvaluateConfig, TaskConfig
+from raylm.config.evaluation import OPEN_ANSWER_METRICS, EvaluateConfig, TaskConfig
 from raylm.config.objective import LABELED, PAIRS, PROMPTS, SUPERVISED
 from raylm.config.rollout import RewardSources, RolloutConfig
 from raylm.data.dataset import FileDataset, Use, open_dataset
@@ -25,9 +25,13 @@ from raylm.engines.tool_parsers import lacks_chat_template, read_own_template
 from raylm.errors import ConfigError, DataError
 from raylm.evaluation.comparison.gate import check_margins
 from raylm.evaluation.comparison.statistics import METRICS, check_metrics
-from raylm.evaluation.kinds.labels import are_labels
+from raylm.evaluation.kinds.base import Kind
+from raylm.evaluation.kinds.detection import detect_kind
+from raylm.evaluation.kinds.labels import Labels
+from raylm.evaluation.kinds.text import Text
 from raylm.evaluation.questions.groups import group_rows
 from raylm.evaluation.questions.harness import read_task
+from raylm.evaluation.questions.references import join_references, mark_common_reference
 from raylm.evaluation.questions.tasks import (
     DATASET_PROMPT,
     Question,
@@ -48,7 +52,7 @@ from raylm.utils.keys import compute_key
 logger = logging.getLogger(__name__)
 
 _LABEL_SAMPLE_ROWS = 500
-"""Enough rows to recognize labels, and to tell whether a model guesses them."""
+"""Enough rows to recognize their kind, and to tell whether a model guesses them."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -60,8 +64,9 @@ class Job:
         task: None for a dataset whose own text is scored.
         source_rows: The rows of a dataset, whose `file` is an index into `files`. Empty for a task.
         digests: Row id -> a digest of its content. Two results are compared only if they have the same one.
-        groups: Row id -> the `group` and `is_divided` of its results.
-        has_labels: Whether the references are labels (labels.py).
+        groups: Row id -> what its results say about other rows, such as its `group`.
+        kind: What its references are.
+        compares_answers: Whether a dataset's answers are compared with their references.
         has_short_answers: Whether only answers that equal their reference count, and `max_tokens` was set to fit them.
     """
 
@@ -73,7 +78,8 @@ class Job:
     digests: Mapping[int, str] = field(default_factory=dict)
     groups: Mapping[int, RowResult] = field(default_factory=dict)
     is_judged: bool = False
-    has_labels: bool = False
+    kind: type[Kind] = Text
+    compares_answers: bool = False
     has_short_answers: bool = False
 
     @property
@@ -102,10 +108,11 @@ class Job:
         """The metrics that its results will have."""
         if self.is_judged:
             return ["win_rate"]
+        compared = ["exact_match", *self.kind.own_metrics, *OPEN_ANSWER_METRICS] if self.compares_answers else []
         if self.task and self.task.rewards:
-            return ["reward"]
+            return ["reward", *compared]
         if self.is_generative:
-            return ANSWER_METRICS if self.source_rows else ["accuracy"]
+            return compared or ["accuracy", *self.kind.own_metrics]
         losses = [name for name, metric in METRICS.items() if metric.value == "nats"]
         return ["accuracy", *losses] if self.task or self.has_pairs else losses
 
@@ -117,6 +124,10 @@ class Job:
             *(reward.path for reward in (self.task.rewards if self.task else ())),
         ]
         return compute_key([make_path_absolute(path) for path in paths])
+
+    def count_longest_reference(self) -> int:
+        """Returns the length in bytes of a generative job's longest reference, with any thinking."""
+        return max(len(text.encode()) for row in self.rows for text in (row.choices[0], *row.other_references))
 
     def compute_scoring_key(self, config: EvaluateConfig) -> str:
         """Returns a digest of what the rows' log-likelihoods depend on, apart from the model."""
@@ -143,8 +154,7 @@ def read_task_jobs(config: EvaluateConfig) -> list[Job]:
     jobs = []
     for name, task in load_tasks(config.tasks, config.suite, config.task_data).items():
         task, files, questions = read_task(name, resolve_models(task), config.task_data, config.max_rows)
-        has_labels = task.choices is None and are_labels((each.group, each.reference) for each in questions)
-        jobs.append(Job(name, files, questions, task, has_labels=has_labels))
+        jobs.append(Job(name, files, questions, task, kind=_detect_kind(questions) if task.choices is None else Text))
     return jobs
 
 
@@ -183,15 +193,14 @@ def read_dataset_jobs(config: EvaluateConfig, folder: str | None = None, model: 
         answer_config = config.replace({"template": PLAIN}) if is_plain else config
         # A few rows from many classes share no references, so the rest of the file helps to decide.
         sample = spread_rows(all_rows, config.max_rows and max(config.max_rows, _LABEL_SAMPLE_ROWS))
-        questions = _read_questions(answer_config, files, sample)
-        has_labels = not is_pair and are_labels((question.group, question.reference) for question in questions)
+        kind = Text if is_pair else _detect_kind(_read_questions(answer_config, files, sample))
         if config.rewards or config.scores_answers or config.judge:
-            jobs += _list_generative_jobs(answer_config, source, files, source_rows, has_labels=has_labels)
-        elif has_labels:  # a loss can't show that a model only guesses
+            jobs += _list_generative_jobs(answer_config, source, files, source_rows, kind)
+        elif kind is Labels or (kind is not Text and not config.metrics):  # a loss can't show that a model only guesses
             asked = spread_rows(source_rows, _LABEL_SAMPLE_ROWS if config.metrics else None)
             ids = {question.id for question in _read_questions(answer_config, files, asked) if question.reference}
             if answerable := [row for row in asked if row.number in ids]:
-                jobs += _list_generative_jobs(answer_config, source, files, answerable, has_labels=True)
+                jobs += _list_generative_jobs(answer_config, source, files, answerable, kind)
         if not config.scores_rows:
             continue
         # The tokenizer of the rows knows the files of all datasets.
@@ -203,7 +212,10 @@ def read_dataset_jobs(config: EvaluateConfig, folder: str | None = None, model: 
         num_files += len(files)
         is_asked_for = has_answers and config.metrics and not (config.rewards or config.scores_answers or config.judge)
         position = len(jobs) - 1 if is_asked_for else len(jobs)  # before the check for guessing, which wasn't
-        jobs.insert(position, Job(source.metric_name, files, rows, source_rows=source_rows))
+        common = (
+            {} if has_answers or is_pair else mark_common_reference(_read_questions(answer_config, files, source_rows))
+        )
+        jobs.insert(position, Job(source.metric_name, files, rows, source_rows=source_rows, groups=common))
     return jobs
 
 
@@ -211,6 +223,8 @@ def check_jobs(config: EvaluateConfig, jobs: Sequence[Job]) -> None:
     """Raises RaylmError for metrics and rewards that cannot be used, and for two jobs with the same name."""
     check_metrics(config.metrics, {metric for job in jobs for metric in job.metrics})
     defaults = {job.metrics[0] for job in jobs}
+    if not config.metrics:
+        defaults |= {name for job in jobs for name in job.kind.default_metrics if name in job.metrics}
     if "loss" in defaults and not config.metrics:
         defaults |= {"perplexity", "loss_per_byte"}  # the latter if the tokenizers turn out to differ
     check_margins(config.margin, {*config.metrics, *defaults})
@@ -238,7 +252,7 @@ def add_digests(config: EvaluateConfig, job: Job, folders: Sequence[str | None])
         job = replace(job, groups={question.id: {"group": question.group} for question in job.rows})
     if not job.source_rows:
         return replace(job, digests={question.id: question.digest for question in job.rows})
-    digests = {}
+    digests: dict[int, str] = {}
     hashes = {}
     image_digests = job.image_digests
     vocabularies: list[dict[str, str]] = []
@@ -260,8 +274,10 @@ def add_digests(config: EvaluateConfig, job: Job, folders: Sequence[str | None])
         images = image_digests.get(row.number, ())
         if not job.task:
             images, hashes[row.number] = _hash_scored_row(config, row, file)
-        digests[row.number] = compute_key(row.raw.text, columns, *readings, *images)
-    return replace(job, digests=digests, groups=job.groups or group_rows(hashes))
+        earlier = [digests[row.number]] if row.number in digests else []  # another reference for the same prompt
+        digests[row.number] = compute_key(row.raw.text, columns, *readings, *images, *earlier)
+    groups = {row: group | job.groups.get(row, {}) for row, group in group_rows(hashes).items()}
+    return replace(job, digests=digests, groups=groups or job.groups)
 
 
 def _hash_scored_row(config: EvaluateConfig, row: SourceRow, file: SourceFile) -> tuple[tuple[str, ...], SplitHashes]:
@@ -349,6 +365,10 @@ def _as_dataset(config: EvaluateConfig, files: Sequence[SourceFile]) -> FileData
     return FileDataset(tuple(files), data_config)
 
 
+def _detect_kind(questions: Iterable[Question]) -> type[Kind]:
+    return detect_kind([(question.group, question.reference) for question in questions])
+
+
 def _read_questions(
     config: EvaluateConfig, files: Sequence[SourceFile], rows: Sequence[SourceRow]
 ) -> Iterator[Question]:
@@ -362,20 +382,22 @@ def _list_generative_jobs(
     source: EvalSourceConfig,
     files: Sequence[SourceFile],
     rows: Sequence[SourceRow],
-    *,
-    has_labels: bool,
+    kind: type[Kind],
 ) -> list[Job]:
     task = TaskConfig(data=source, prompt=DATASET_PROMPT, chat=config.template != PLAIN, rewards=config.rewards)
     questions = build_dataset_questions(config, files, rows)
-    job = Job(source.metric_name, files, questions, task, rows, has_labels=has_labels)
+    job = Job(source.metric_name, files, questions, task, rows, kind=kind)
     jobs = [replace(job, name=job.name + JUDGED, is_judged=True)] if config.judge else []
-    if config.rewards:
+    if config.rewards and not config.scores_answers:
         return [*jobs, job]
     if config.judge and not config.scores_answers:
         return jobs
     if not any(question.choices[0] for question in questions):
         raise DataError(job.name, "has no answers to compare with.", "Add them, or remove metrics.")
-    return [*jobs, replace(job, name=job.name + ANSWERED)]
+    if kind is Text:  # a reward function gets each row's own columns, so it needs them all
+        questions, rows = join_references(questions, rows, keeps_rows=bool(config.rewards))
+    name = job.name if config.rewards else job.name + ANSWERED
+    return [*jobs, replace(job, name=name, rows=questions, source_rows=rows, compares_answers=True)]
 
 
 def _load_vocabulary(config: EvaluateConfig, folder: str) -> dict[str, str]:

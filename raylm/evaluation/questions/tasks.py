@@ -54,6 +54,7 @@ class Question:
         file: The dataset file that the prompt's image paths are relative to. Empty without images.
         image_digests: A hash of each image's content.
         stop: The strings that end a generated answer.
+        other_references: The references of other rows with this prompt, if they're scored together.
     """
 
     id: int
@@ -68,6 +69,7 @@ class Question:
     file: str = ""
     image_digests: tuple[str, ...] = ()
     stop: tuple[str, ...] = ()
+    other_references: tuple[str, ...] = ()
 
     @property
     def images(self) -> list[str | None]:

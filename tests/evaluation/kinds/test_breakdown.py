@@ -4,16 +4,16 @@ from typing import Any
 
 import pytest
 
-from raylm.evaluation.kinds.breakdown import build_breakdown
+from raylm.evaluation.kinds.detection import build_breakdown
 
 
 def grade(expected: str, answer: str | None, **more: Any) -> Any:
-    return {"expected": expected, "answer": answer, "exact_match": expected == answer, **more}
+    return {"expected": expected, "answer": answer, "exact_match": expected == answer, "kind": "objects", **more}
 
 
 def test_labels_are_listed_worst_first_with_their_confusions() -> None:
     def classify(label: str, answer: str | None, predicted: str | None, **more: Any) -> Any:
-        return grade(label, answer, label=label, named_labels=[predicted], **more)
+        return grade(label, answer, kind="labels", label=label, named_labels=[predicted], **more)
 
     new = [
         classify("Lost", "Lost", "Lost"),
@@ -57,7 +57,7 @@ def test_json_fields_can_be_wrong_missing_or_invented() -> None:
         ["when.day", "3", "0.0%", "33.3%", "wrong value (1), cut off (1)"],
         ["when.hour", "3", "0.0%", "66.7%", "cut off (1)"],
     ]
-    assert breakdown.notes == ["valid JSON objects: old 0.0%, new 60.0%", "fields that no reference has: \\ud83d (1)"]
+    assert breakdown.notes == ["valid JSON without a code fence: old 0.0%, new 60.0%", "fields that no reference has: \\ud83d (1)"]
 
 
 def test_references_without_fields_count_too() -> None:
@@ -69,8 +69,8 @@ def test_references_without_fields_count_too() -> None:
 @pytest.mark.parametrize(
     "lines",
     [
-        [grade("Some text", "Other text"), grade('{"a": 1}', "{}")],
-        [grade("[1]", "[1]")],
+        [grade("Some text", "Other text", kind="text")],
+        [grade("[]", "[]", kind="lists")],
         [grade("{}", "{}")],
         [{"expected": '{"a": 1}', "answer": "{}", "label": "a", "nats": 1.0}],
     ],

@@ -8,7 +8,8 @@ from scipy import stats
 
 import raylm
 from raylm.evaluation.comparison.report import summarize_results
-from raylm.evaluation.kinds.labels import Labels, are_labels, may_be_guessing
+from raylm.evaluation.kinds.detection import detect_kind, may_be_guessing
+from raylm.evaluation.kinds.labels import Labels
 from tests.data.support import write_rows
 
 INTENT = "balance not updated after cheque or cash deposit"
@@ -19,7 +20,7 @@ INTENT = "balance not updated after cheque or cash deposit"
     [
         (["yes", "Yes.", "no"], True),
         (["1", "1.0", "2"], True),
-        (['{"a": 1, "b": 2}', '{"b":2,"a":1}', "{}"], True),
+        (['{"a": 1, "b": 2}', '{"b":2,"a":1}', "{}"], False),
         ([INTENT, INTENT, "other"], True),
         ([f"{INTENT} again", "other", "other"], False),
         (["x" * 65, "other", "other"], False),
@@ -31,11 +32,11 @@ INTENT = "balance not updated after cheque or cash deposit"
     ],
 )
 def test_labels_are_short_and_shared(references: list[str], expected: bool) -> None:
-    assert are_labels((str(row), reference) for row, reference in enumerate(references)) == expected
+    assert (detect_kind([(str(row), text) for row, text in enumerate(references)]) is Labels) == expected
 
 
 def test_copies_of_a_row_do_not_share_a_label() -> None:
-    assert not are_labels([("France?", "Paris"), ("Italy?", "Rome")] * 5)
+    assert not Labels.fits([("France?", "Paris"), ("Italy?", "Rome")] * 5)
 
 
 @pytest.mark.parametrize(
@@ -60,7 +61,7 @@ def test_an_answer_equals_or_names_a_label(answer: str, equals: str | None, name
 def test_with_two_labels_it_is_fishers_exact_test(num_right: int) -> None:
     """`num_right` of each label's 20 rows are right."""
     lines = [
-        {"id": (label, row), "label": label, "named_labels": [label if row < num_right else other]}
+        {"id": (label, row), "kind": "labels", "label": label, "named_labels": [label if row < num_right else other]}
         for label, other in ("ab", "ba")
         for row in range(20)
     ]
@@ -74,7 +75,7 @@ def test_a_random_guesser_rarely_passes() -> None:
     num_passed = 0
     for _ in range(300):
         pairs = rng.choice(list("abcd"), (40, 3), p=[0.4, 0.3, 0.2, 0.1])
-        lines = [{"id": row, "label": label, "named_labels": guesses} for row, (label, *guesses) in enumerate(pairs)]
+        lines = [{"id": row, "kind": "labels", "label": label, "named_labels": guesses} for row, (label, *guesses) in enumerate(pairs)]
         num_passed += not may_be_guessing(lines)
     assert num_passed <= 12
 
@@ -84,7 +85,7 @@ def test_guessing_withholds_only_its_own_datasets_loss() -> None:
         losses = [{"id": row, "nats": nats, "tokens": 1} for row in range(20)]
         answers = [{"id": row, "label": "ab"[row % 2], "named_labels": [predicted], "chrf": 0} for row in range(20)]
         return {
-            "gold-answers-answers": [line | {"exact_match": False} for line in answers],
+            "gold-answers-answers": [line | {"exact_match": False, "kind": "labels"} for line in answers],
             "gold-answers": losses,
             "gold": losses,
         }
@@ -108,6 +109,7 @@ def test_labels_get_exact_match_by_default(tiny_model_dir: Path, tmp_path: Path)
         (each.task, each.metric, each.rows, each.chance) for each in result.results if each.metric != "perplexity"
     ] == [
         ("labels-answers", "exact_match", 4, 0.75),
+        ("labels-answers", "f1", 4, None),
         ("labels", "loss", 4, None),
         ("other", "loss", 4, None),
     ]

@@ -1,0 +1,130 @@
+"""What all kinds of references have in common."""
+
+from collections import Counter
+from collections.abc import Hashable, Iterable, Mapping, Sequence
+from typing import ClassVar
+
+from raylm.evaluation.kinds.answers import identify_value, normalize_answer, often_repeat
+from raylm.evaluation.kinds.guessing import Items, fits_shuffled_references
+from raylm.evaluation.results import KindName, RowResult
+from raylm.reports.answers import Breakdown, PartAccuracy
+
+ModelLines = Mapping[str, Sequence[RowResult]]
+"""Model -> its results for the same rows, the new model last."""
+Outcomes = Mapping[str, Sequence[str | None]]
+"""Label, field or item -> the mistake in each row that has it, or None if it's right."""
+ITEM_METRICS = ("precision", "recall", "f1")
+_MAX_NAME_CHARS = 64
+
+
+class Kind:
+    """A kind of reference. An instance grades one task's answers, and the class reads graded rows."""
+
+    name: ClassVar[KindName]
+    default_metrics: ClassVar[tuple[str, ...]]
+    """What's shown for a dataset's generated answers."""
+    own_metrics: ClassVar[tuple[str, ...]] = ()
+    """The metrics that only this kind of reference allows."""
+
+    def __init__(self, references: Iterable[str]) -> None:
+        """Prepares to grade answers against any of these references."""
+
+    def recognizes(self, answer: str) -> bool:
+        """Returns whether an answer has this kind's form. A reward or a judge may be looking for another."""
+        raise NotImplementedError
+
+    def matches(self, reference: str, answer: str) -> bool:
+        """Returns whether an answer counts as equal to its reference."""
+        return normalize_answer(answer) == normalize_answer(reference)
+
+    def grade(self, reference: str, answer: str) -> RowResult:
+        """Returns what this kind adds to a row's result."""
+        return {"kind": self.name}
+
+    @classmethod
+    def list_items(cls, text: str) -> Items:
+        """Returns the parts of a reference or an answer, by which to tell whether two have anything in common."""
+        raise NotImplementedError
+
+    @classmethod
+    def find_most_common(cls, lines: Sequence[RowResult]) -> tuple[str, float] | None:
+        """Returns the most common reference and its share of the rows, if references often repeat."""
+        references = [(line.get("group", line["id"]), str(line["expected"])) for line in lines]
+        common = find_common_reference(references)
+        if common is None:
+            return None
+        return shorten_name(common), sum(is_same_answer(text, common) for _, text in references) / len(lines)
+
+    @classmethod
+    def may_be_guessing(cls, lines: Sequence[RowResult]) -> bool:
+        """Returns whether a model's answers don't depend on the question. `lines` has one row from each group."""
+        references = [cls.list_items(str(line["expected"])) for line in lines]
+        answers = [str(line["answer"] or "") for line in lines]
+        if len(set(map(frozenset, references))) < 2 or not cls._can_expect_matches(lines, references):
+            return False
+        return fits_shuffled_references(references, [cls.list_items(answer) for answer in answers])
+
+    @classmethod
+    def build_breakdown(cls, models: ModelLines) -> Breakdown | None:
+        """Returns the accuracy for each part of the references, if they have parts."""
+        return None
+
+    @classmethod
+    def _can_expect_matches(cls, lines: Sequence[RowResult], references: Sequence[Items]) -> bool:
+        """Good answers may share nothing with references that are free text, so that alone isn't guessing."""
+        counts = Counter(item for items in references for item in set(items))
+        num_sharing = sum(any(1 < counts[item] < len(references) for item in items) for items in references)
+        return num_sharing > len(references) / 2 or has_usual_answer(lines)
+
+
+def is_same_answer(first: str, second: str) -> bool:
+    """Returns whether two texts are equal, as exact match sees it."""
+    return normalize_answer(first) == normalize_answer(second)
+
+
+def find_common_reference(rows: Sequence[tuple[Hashable, str]]) -> str | None:
+    """Returns the most common reference if references often repeat, given each row's group and reference."""
+    keys = [text and identify_value(normalize_answer(text)) for _, text in rows]
+    if not often_repeat((group, key) for (group, _), key in zip(rows, keys, strict=True)):
+        return None
+    ((key, _),) = Counter(filter(None, keys)).most_common(1)
+    return rows[keys.index(key)][1]
+
+
+def has_usual_answer(lines: Sequence[RowResult]) -> bool:
+    """Returns whether a model gives the same answer to most rows."""
+    counts = Counter(identify_value(normalize_answer(str(line["answer"] or ""))) for line in lines)
+    return max(counts.values()) > len(lines) / 2
+
+
+def count_items(expected: Counter[str], answered: Counter[str]) -> tuple[int, int, int]:
+    """Returns one class's entry in `RowResult.item_counts`. An item is found at most as often as it's expected."""
+    return (expected & answered).total(), answered.total(), expected.total()
+
+
+def list_parts(models: Mapping[str, Outcomes], invented: Mapping[str, int]) -> list[PartAccuracy]:
+    """Returns a breakdown's parts by their mistakes per row. `invented` counts the new model's answers that add one."""
+    *_, new = models.values()
+    parts = []
+    for name, outcomes in new.items():
+        accuracy = {model: each[name].count(None) / len(outcomes) for model, each in models.items()}
+        mistakes = Counter(mistake for mistake in outcomes if mistake is not None)
+        mistakes += Counter({"invented": invented.get(name, 0)})
+        parts.append(PartAccuracy(name, len(outcomes), accuracy, dict(mistakes.most_common())))
+    return sorted(parts, key=lambda part: (-sum(part.mistakes.values()) / part.num_rows, -part.num_rows, part.name))
+
+
+def is_cut_off(line: RowResult) -> bool:
+    """Returns whether an answer ran out of tokens while it could still have turned out right."""
+    return not {"exact_match", "correct"}.isdisjoint(line.get("unknown", ()))
+
+
+def is_right(line: RowResult) -> bool:
+    """Returns whether an answer equals its reference."""
+    return bool(line.get("exact_match") or line.get("correct"))
+
+
+def shorten_name(text: str) -> str:
+    """Returns a text as one short line."""
+    line = " ".join(text.split())
+    return line if len(line) <= _MAX_NAME_CHARS else f"{line[:_MAX_NAME_CHARS]}…"
