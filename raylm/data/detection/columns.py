@@ -49,6 +49,8 @@ Rows = Sequence[Mapping[str, Any]]
 FORMAT_KEYS = {"history", "functions", "margin", *PROMPT_COLUMN_KEYS}.union(*(spec.keys for spec in FORMATS.values()))
 _PHRASE = re.compile(r" (a|an|this|my|me|is|are) |^\S+ (the|you|I) |^(I|My) \S+ ")
 """Shows that a few words without punctuation, such as `Write a poem`, aren't a name."""
+_LABEL_LISTS = ("tags", "keywords", "categories", "names")
+"""Names of metadata that a model can also learn to list."""
 _ROLE_COLUMNS = ("role", "speaker", "from", "sender", "author")
 _USERS = frozenset(("user", "human", "prompter", "customer", "client"))
 _ASSISTANTS = frozenset(("assistant", "gpt", "bot", "ai", "model", "agent", "support"))
@@ -146,8 +148,12 @@ def suggest_columns(rows: Rows, keys: Sequence[str], *, content: Collection[str]
         return {}  # several labels, and nothing says which to learn
     short.sort(key=lambda name: len(str(values[name])), reverse=True)
     texts += short[: max(0, len(keys) - len(texts))]
-    if len(texts) == 1 and "response" in keys and _read_role(texts[0]) in (CONTEXT, OTHER):
-        return {"text": texts[0]}
+    if len(texts) == 1 and "response" in keys and _read_role(texts[0]) in (PROMPT, CONTEXT, OTHER):
+        structured = [name for name in values if name not in texts and _is_structured_answer(name, rows)]
+        if len(structured) == 1:
+            return {"prompt": texts[0], "response": structured[0]}
+        if _read_role(texts[0]) != PROMPT:
+            return {"text": texts[0]}
     parts = {name: _read_role(name) for name in names if name in texts}
     chosen: dict[str, list[str]] = {key: [] for key in keys}
     for key in reversed(keys[1:]):
@@ -268,6 +274,16 @@ def _is_annotation(name: str, value: JsonValue) -> bool:
     value = parse_container(value)
     has_words = isinstance(value, list | dict) and any(map(_is_words, flatten_texts(value)))
     return has_words and not is_messages(value) and _read_role(name) == OTHER and not read_name(name).is_metadata
+
+
+def _is_structured_answer(name: str, rows: Rows) -> bool:
+    """Whether a column has lists or objects that could answer a lone text, even if they're empty or have no words."""
+    meaning = read_name(name)
+    if meaning.part not in (COMPLETION, OTHER) or (meaning.is_metadata and meaning.stem[-1] not in _LABEL_LISTS):
+        return False
+    values = [parse_container(row[name]) for row in rows if row.get(name) not in (None, "")]
+    is_embedding = any(isinstance(item, float) for value in values if isinstance(value, list) for item in value)
+    return bool(values) and all(isinstance(value, list | dict) for value in values) and not is_embedding
 
 
 def _is_words(value: JsonValue) -> bool:
