@@ -3,6 +3,9 @@
 rensa computes the signatures. Only one byte of each value is kept (b-bit MinHash, arXiv:0910.3349), so a row needs 128
 bytes. The search sorts these bytes. rensa's own index needs full signatures, and returns all rows of a bucket, which
 takes quadratic time for many copies of a row.
+
+Rows that fill in one template are similar whatever their values, so they must also have the same prompt or the same
+completion. A signature starts with a digest of each. These are searched first, since a template crowds other buckets.
 """
 
 from collections.abc import Sequence
@@ -10,12 +13,14 @@ from collections.abc import Sequence
 import numpy as np
 
 from raylm.data.duplicates.texts import RowText
-from raylm.data.duplicates.words import SharedText, compute_shingles
+from raylm.data.duplicates.words import SharedText, compute_digests, compute_shingles, read_words
 
 MIN_SIMILARITY = 0.6
 """The Jaccard similarity of shingles at which two rows count as near duplicates: about one word in ten differs. The
 estimate has a standard deviation of 0.04."""
-SIGNATURE_BYTES = 128
+_DIGEST_BYTES = 8
+_MINHASH_BYTES = 128
+SIGNATURE_BYTES = _DIGEST_BYTES + _MINHASH_BYTES
 NO_MATCH = -1
 _MAX_CANDIDATES = 4
 """Number of rows of a bucket with which a row is compared. A similar row is in several of its 32 buckets."""
@@ -25,20 +30,28 @@ _INDEX_BITS = np.uint64(32)
 
 
 def compute_signatures(texts: Sequence[RowText], shared: SharedText) -> np.ndarray:
-    """Returns (rows, SIGNATURE_BYTES) uint8. The fraction of matching bytes estimates two rows' similarity."""
+    """Returns (rows, SIGNATURE_BYTES) uint8: each row's two digests (`compute_digests`), then its MinHash values."""
     from rensa import RMinHash
 
-    shingles = compute_shingles(texts, shared)
+    words = read_words(texts, shared)
+    shingles = compute_shingles(texts, words, shared)
     offsets = np.cumulative_sum(shingles.counts, include_initial=True).astype(np.uint64)
-    matrix = RMinHash.digest_matrix_from_flat_token_hashes(shingles.values, offsets, SIGNATURE_BYTES, 0)
-    values = np.array(matrix.to_rows(), np.uint32).reshape(len(texts), SIGNATURE_BYTES)
-    return ((values * np.uint32(0x9E3779B1)) >> 24).astype(np.uint8)  # an odd factor mixes all bits into the high ones
+    matrix = RMinHash.digest_matrix_from_flat_token_hashes(shingles.values, offsets, _MINHASH_BYTES, 0)
+    values = np.array(matrix.to_rows(), np.uint32).reshape(len(texts), _MINHASH_BYTES)
+    mixed = values * np.uint32(0x9E3779B1)  # an odd factor mixes all bits into the high ones
+    return np.hstack([compute_digests(texts, words, shared).view(np.uint8), (mixed >> 24).astype(np.uint8)])
+
+
+def estimate_similarity(signatures: np.ndarray, originals: np.ndarray) -> np.ndarray:
+    """Returns (rows,) float64, the estimated Jaccard similarity of each row and the original at the same index."""
+    is_equal = signatures[:, _DIGEST_BYTES:] == originals[:, _DIGEST_BYTES:]
+    return np.asarray(np.count_nonzero(is_equal, axis=1) / _MINHASH_BYTES)
 
 
 def find_matches(signatures: np.ndarray, originals: np.ndarray | None = None) -> np.ndarray:
     """Returns (rows,) int64: for each row the index of an original that it nearly repeats, or NO_MATCH.
 
-    Rows are compared if any of their 32 four-byte bands match, which catches 99% of pairs at MIN_SIMILARITY.
+    Rows are compared if any of their four-byte bands match, which catches 99% of pairs at MIN_SIMILARITY.
 
     Args:
         signatures: From `compute_signatures`.
@@ -60,14 +73,22 @@ def find_matches(signatures: np.ndarray, originals: np.ndarray | None = None) ->
             for first in range(0, len(rows), _CHUNK_ROWS):
                 chunk = rows[first : first + _CHUNK_ROWS]
                 candidates = original_rows[starts[first : first + _CHUNK_ROWS] + offset]
-                num_equal = np.count_nonzero(signatures[chunk] == originals[candidates], axis=1)
-                matches[chunk] = np.where(num_equal >= MIN_SIMILARITY * SIGNATURE_BYTES, candidates, NO_MATCH)
+                matches[chunk] = np.where(_is_near(signatures[chunk], originals[candidates]), candidates, NO_MATCH)
     return matches
 
 
 def find_first_bands(signatures: np.ndarray, originals: np.ndarray) -> np.ndarray:
     """Returns the first band that each row shares with its original. `find_matches` prefers the lowest."""
     return np.asarray(np.argmax(signatures.view(np.uint32) == originals.view(np.uint32), axis=1))
+
+
+def _is_near(signatures: np.ndarray, originals: np.ndarray) -> np.ndarray:
+    """Returns (rows,) bool: whether each row nearly repeats the original at the same index."""
+    prompts, completions = signatures.view(np.uint32).T[:2]
+    original_prompts, original_completions = originals.view(np.uint32).T[:2]
+    have_templates = (completions != prompts) & (original_completions != original_prompts)
+    have_other_values = have_templates & (prompts != original_prompts) & (completions != original_completions)
+    return np.asarray((estimate_similarity(signatures, originals) >= MIN_SIMILARITY) & ~have_other_values)
 
 
 def _sort_band(band: np.ndarray) -> tuple[np.ndarray, np.ndarray]:

@@ -1,7 +1,7 @@
 """Extracts the text used to compare rows: the prompt, without the system prompt.
 
-Completions are ignored. Different questions often share a canned completion, and rewording the completion doesn't make
-a question new to the model.
+Completions only tell apart rows that fill in one template (minhash.py). Different questions often share a canned
+completion, and rewording the completion doesn't make a question new to the model.
 """
 
 import json
@@ -27,8 +27,8 @@ class RowText:
 
     Attributes:
         prompt: All user messages, or all of a plain text.
-        completion: All other turns, with their tool calls. It is compared only in place of a prompt that is empty or
-            fixed (words.py).
+        completion: All other turns, with their tool calls. It takes the place of a prompt that is empty or fixed
+            (words.py).
         images: Absolute paths or URLs of the row's images. Rows with different images never match.
         is_tokens: Whether the row has only token ids. The texts then have these as words.
         system: The system prompt. It is compared only in place of a fixed prompt, and only if it is not fixed too.

@@ -31,6 +31,8 @@ _MIN_INSTRUCTION_WORDS = 20
 """A shorter instruction does not make two prompts similar that have `_MIN_OWN_WORDS` other words."""
 _MIN_OWN_WORDS = 5
 """A prompt with fewer words next to a frequent text is a copy of this text, such as one with another order number."""
+_TEMPLATE_WORDS = 2 / 3
+"""A prompt fills in a template if more than this fraction of its words are in `SharedText.recurring` shingles."""
 _FACTOR = np.uint64(0x9E3779B97F4A7C15)
 
 
@@ -42,6 +44,7 @@ class SharedText:
         universal: uint64, shingles of nearly all different prompts. Their words are never compared.
         frequent: uint64, shingles of more than a tenth of them. Their words are not compared if they are a long
             instruction with an input.
+        recurring: uint64, shingles of at least five different training prompts. Templates are made of these.
         fixed_prompts: (prompt, images) of more than a tenth of the rows, such as "Write a poem". These rows are
             compared by their completions, as `data.eval_ratio` splits them, or by their system prompt if that has their
             input.
@@ -50,6 +53,7 @@ class SharedText:
 
     universal: np.ndarray
     frequent: np.ndarray
+    recurring: np.ndarray
     fixed_prompts: frozenset[tuple[str, str]]
     fixed_systems: frozenset[str]
 
@@ -97,6 +101,7 @@ def find_shared_text(datasets: Iterable[Sequence[RowText]], tasks: Iterable[Sequ
     """
     universal = [_find_shingles(_sample(questions), _UNIVERSAL) for questions in tasks]
     frequent = list(universal)
+    recurring = []
     fixed_prompts: set[tuple[str, str]] = set()
     fixed_systems: set[str] = set()
     for sample in (_sample(texts) for texts in datasets if texts):
@@ -106,24 +111,44 @@ def find_shared_text(datasets: Iterable[Sequence[RowText]], tasks: Iterable[Sequ
         fixed_systems.update(system for system, count in systems.items() if count >= _MIN_MATCHING_ROWS)
         universal.append(_find_shingles(sample, _UNIVERSAL))
         frequent.append(_find_shingles(sample, _FREQUENT))
+        recurring.append(_find_shingles(sample, 0))
     empty = np.zeros(0, np.uint64)
     return SharedText(
         np.concatenate([empty, *universal]),
         np.concatenate([empty, *frequent]),
+        np.concatenate([empty, *recurring]),
         frozenset(fixed_prompts),
         frozenset(fixed_systems),
     )
 
 
-def compute_shingles(texts: Sequence[RowText], shared: SharedText) -> RowHashes:
-    """Returns the shingles of each row's compared words, at least two per row."""
-    words = _hash_words([shared.select_text(text) for text in texts])
+def read_words(texts: Sequence[RowText], shared: SharedText) -> RowHashes:
+    """Returns all words of each row's compared text, including the shared ones."""
+    return _hash_words([shared.select_text(text) for text in texts])
+
+
+def compute_shingles(texts: Sequence[RowText], words: RowHashes, shared: SharedText) -> RowHashes:
+    """Returns the shingles of each row's compared words, at least two per row. `words` is from `read_words`."""
     is_compared = _find_compared_words(words, shared)
     shingles = _build_shingles(RowHashes(words.values[is_compared], words.count(is_compared)))
     # Rows with other images, or with another fixed prompt, get other shingles.
     contexts = [text.images + (text.prompt if shared.is_fixed(text) else "") for text in texts]
     salts = np.array([zlib.crc32(context.encode(errors="replace")) for context in contexts], np.uint64)
     return RowHashes(shingles.values ^ np.repeat(salts * _FACTOR, shingles.counts), shingles.counts)
+
+
+def compute_digests(texts: Sequence[RowText], words: RowHashes, shared: SharedText) -> np.ndarray:
+    """Returns (rows, 2) uint32: hashes of each row's `words` and of its completion's words.
+
+    A completion only counts if the prompt fills in a template. All other rows have their first hash twice.
+    """
+    num_recurring = words.count(_find_words_of(words, shared.recurring))
+    has_template = num_recurring > _TEMPLATE_WORDS * words.counts
+    rows = [row for row, text in enumerate(texts) if has_template[row] and text.completion]
+    prompts = _digest_words(words)
+    completions = prompts.copy()
+    completions[rows] = _digest_words(_hash_words([texts[row].completion for row in rows]))
+    return np.column_stack([prompts, completions])
 
 
 def remove_shared_start(text: RowText, shared: SharedText) -> str:
@@ -183,6 +208,13 @@ def _build_shingles(words: RowHashes) -> RowHashes:
     return RowHashes(values, words.counts + 2)
 
 
+def _digest_words(words: RowHashes) -> np.ndarray:
+    """Returns a uint32 hash of each row's words."""
+    shingles = _build_shingles(words)
+    starts = np.cumsum(shingles.counts) - shingles.counts
+    return np.add.reduceat(shingles.values, starts).astype(np.uint32)
+
+
 def _locate_first_shingles(words: RowHashes) -> np.ndarray:
     """Returns the index of the first of the three shingles of each word."""
     return np.arange(len(words.values)) + 2 * words.rows
@@ -190,15 +222,16 @@ def _locate_first_shingles(words: RowHashes) -> np.ndarray:
 
 def _find_compared_words(words: RowHashes, shared: SharedText) -> np.ndarray:
     """Returns a bool for each word. A row that has only shared words keeps all of them."""
-    shingles = pa.array(_build_shingles(words).values)
-    first = _locate_first_shingles(words)
-
-    def find_words_of(selected_shingles: np.ndarray) -> np.ndarray:
-        is_selected = pc.is_in(shingles, pa.array(selected_shingles)).to_numpy(zero_copy_only=False)
-        return is_selected[first] | is_selected[first + 1] | is_selected[first + 2]
-
-    is_frequent = find_words_of(shared.frequent)
+    is_frequent = _find_words_of(words, shared.frequent)
     num_frequent = words.count(is_frequent)
     has_instruction = (num_frequent >= _MIN_INSTRUCTION_WORDS) & (words.counts - num_frequent >= _MIN_OWN_WORDS)
-    is_compared = ~np.where(has_instruction[words.rows], is_frequent, find_words_of(shared.universal))
+    is_compared = ~np.where(has_instruction[words.rows], is_frequent, _find_words_of(words, shared.universal))
     return is_compared | (words.count(is_compared) == 0)[words.rows]
+
+
+def _find_words_of(words: RowHashes, selected_shingles: np.ndarray) -> np.ndarray:
+    """Returns a bool for each word: whether it's part of one of these shingles."""
+    shingles = pa.array(_build_shingles(words).values)
+    is_selected = pc.is_in(shingles, pa.array(selected_shingles)).to_numpy(zero_copy_only=False)
+    first = _locate_first_shingles(words)
+    return np.asarray(is_selected[first] | is_selected[first + 1] | is_selected[first + 2])

@@ -7,7 +7,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from raylm.data.duplicates.minhash import NO_MATCH, compute_signatures, find_matches
+from raylm.data.duplicates.minhash import NO_MATCH, compute_signatures, estimate_similarity, find_matches
 from raylm.data.duplicates.texts import RowText
 from raylm.data.duplicates.words import find_shared_text
 from tests.data.duplicates.support import Writer, match
@@ -30,7 +30,7 @@ def test_equal_bytes_estimate_the_jaccard_similarity_and_decide_the_match() -> N
     originals = [writer.write(5 + number % 200) for number in range(600)]
     copies = [writer.change(text, 2 + number % 23) for number, text in enumerate(originals)]
     exact = np.array(list(map(compute_jaccard, originals, copies)))
-    errors = (sign(originals) == sign(copies)).mean(axis=1) - exact
+    errors = estimate_similarity(sign(originals), sign(copies)) - exact
     assert abs(errors.mean()) < 0.01
     assert errors.std() < 0.045
     matches = find_matches(sign(copies), sign(originals))

@@ -47,6 +47,23 @@ def test_a_frequent_ticket_with_other_numbers_is_not_an_instruction() -> None:
     assert list(match(rows)) == list(range(1, 50))
 
 
+def test_rows_of_one_template_need_the_same_prompt_or_the_same_completion() -> None:
+    rows = [
+        RowText(
+            f"hotel[{hotel}], district[old town by the harbor], breakfast[served until noon], stars[{stars}]",
+            f"The {hotel} is a {stars}-star hotel by the old town's harbor, and serves breakfast until noon.",
+        )
+        for hotel in ("Gull", "Anchor", "Lantern")
+        for stars in range(1, 6)
+    ]
+    rows += [RowText(Writer(seed).write()) for seed in range(5)]
+    assert match(rows) == {}
+    prompt, completion = rows[13].prompt, rows[13].completion
+    assert match([*rows, RowText(prompt.upper(), "Other words.")]) == {20: 13}
+    assert match([*rows, RowText(f"{prompt} Thanks!", completion)]) == {20: 13}
+    assert list(match([*rows, RowText(f"{prompt} Thanks!")])) == [20]
+
+
 def test_completions_are_compared_only_after_a_fixed_prompt() -> None:
     writer = Writer()
     canned = writer.write(100)
