@@ -109,8 +109,7 @@ class EvaluationResult(ReadableResult):
 
     def __str__(self) -> str:
         table = format_results([*self.results, *self.near_duplicates.labeled_results], self.unused)
-        notes = self.near_duplicates.format_notes(with_examples=True)
-        notes = [shorten_paths(note) for note in notes]
+        notes = [shorten_paths(note) for note in self.near_duplicates.format_summary()]
         paths = [f"results: {' '.join(self.folders.values())}", f"report: {self.report}"]
         return escape_controls("\n".join([table, *notes, *format_answers(self.answers), *map(shorten_paths, paths)]))
 

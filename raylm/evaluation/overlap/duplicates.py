@@ -22,6 +22,7 @@ from raylm.stored.reader import Stored
 
 DUPLICATES_FILE = "near-duplicates.json"
 WITHOUT_DUPLICATES = " without near duplicates"
+_TOO_FEW = "too few rows remain for a result without near duplicates"
 
 DuplicatesByTask = dict[str, dict[str, NearDuplicates]]
 
@@ -54,21 +55,30 @@ class DuplicateReport:
             if (examples := [example for duplicates in models.values() for example in duplicates.examples])
         }
 
-    def format_notes(self, *, with_examples: bool = False) -> list[str]:
-        """Returns a note for each task and run with near duplicates, and for each task with too few rows left."""
-        lines = []
-        for task, models in self.rows.items():
-            if task != name_dataset(task) and self.rows.get(name_dataset(task)) == models:
-                continue  # the same dataset's loss has the same note
-            for model, duplicates in models.items():
-                if duplicates.ids or duplicates.problem:
-                    lines.append(f"{task}: {duplicates.describe(f'a training row of {model}')}")
-                if with_examples:
-                    lines += [line for example in duplicates.examples for line in example.format_lines()]
-        return lines + [
-            f"{task}: too few rows remain for a result without near duplicates ({count})"
-            for task, count in self.too_few.items()
-        ]
+    def format_notes(self) -> list[str]:
+        """Returns a note for each dataset and run with near duplicates, and for each task with too few rows left."""
+        too_few = [f"{task}: {_TOO_FEW} ({count})" for task, count in self.too_few.items()]
+        return [*self._describe_searches(), *too_few]
+
+    def format_summary(self) -> list[str]:
+        """Returns at most two lines for a terminal: the search that found the most, and the first that couldn't run."""
+        searches = self._describe_searches()
+        found = [note for note, duplicates in searches.items() if duplicates.ids]
+        found.sort(key=lambda note: len(searches[note].ids), reverse=True)
+        unchecked = [note for note, duplicates in searches.items() if duplicates.problem]
+        lines = [_show_first(notes) for notes in (found, unchecked) if notes]
+        if found and self.too_few:
+            lines[0] += f"; {_TOO_FEW} ({min(self.too_few.values())})"
+        return lines
+
+    def _describe_searches(self) -> dict[str, NearDuplicates]:
+        """Returns note -> search, for those that found rows or couldn't run. A dataset's tasks share equal notes."""
+        return {
+            f"{name_dataset(task)}: {duplicates.describe(f'a training row of {model}')}": duplicates
+            for task, models in self.rows.items()
+            for model, duplicates in models.items()
+            if duplicates.ids or duplicates.problem
+        }
 
 
 _Stored = dict[str, list[tuple[str, NearDuplicates]]]
@@ -134,6 +144,10 @@ def summarize_without_duplicates(
             remaining[model] = {**remaining[model], task: [line for line in lines[task] if line["id"] in kept]}
     reduced = summarize_results(remaining, metrics) if reduced_tasks else []
     return DuplicateReport(rows, [result for result in reduced if result.task in reduced_tasks], too_few)
+
+
+def _show_first(notes: Sequence[str]) -> str:
+    return f"{notes[0]} ({len(notes) - 1} more in the report)" if notes[1:] else notes[0]
 
 
 def _read_stored(folder: AnyPath) -> _Stored:

@@ -16,7 +16,7 @@ from raylm.data.detection.resolve import list_files
 from raylm.data.duplicates.search import DuplicateExample, DuplicateSearch, NearDuplicates, open_texts
 from raylm.data.streaming.pieces import read_range
 from raylm.evaluation.display.page import read_evaluation_report
-from raylm.evaluation.overlap.duplicates import DUPLICATES_FILE
+from raylm.evaluation.overlap.duplicates import DUPLICATES_FILE, DuplicateReport
 from raylm.evaluation.overlap.training_rows import convert_rows, search_training_rows
 from raylm.evaluation.questions.tasks import read_source_rows
 from raylm.models.resolved import Ancestor
@@ -59,7 +59,8 @@ def test_near_duplicates_are_reported_but_do_not_change_the_check(
     assert [(one.rows, one.verdict) for one in result.near_duplicates.results] == [(10, one) for one in verdicts]
     assert result.check.outcome == "passes"
     sentence = f"tickets: 30 of {num_rows} rows nearly repeat a training row of tuned"
-    assert f"{sentence}\n  a.csv: line 2: my order 1\n    repeats a.csv: line 9: my order 2" in str(result)
+    assert sentence in str(result)
+    assert "my order" not in str(result)
     assert (f"too few rows remain for a result without near duplicates ({len(other_nats)})" in str(result)) != bool(
         verdicts
     )
@@ -89,6 +90,16 @@ def test_a_model_does_not_win_with_rows_that_it_was_trained_on(
     assert (result.results[0].rows, result.results[0].skipped, result.check.outcome) == (num_rows, 0, outcome)
     assert note in str(result)
     assert (raylm.compare(new, old).results[0].verdict == "better") == (num_trained == 0)
+
+
+def test_the_terminal_gets_two_lines_for_any_number_of_tasks_and_models() -> None:
+    models = {"a": NearDuplicates(9, [0]), "b": NearDuplicates(9, [0, 1]), "c": NearDuplicates(problem="it's gone.")}
+    tasks = ["faq", "faq-answers"]
+    assert DuplicateReport(dict.fromkeys(tasks, models), [], dict.fromkeys(tasks, 7)).format_summary() == [
+        "faq: 2 of 9 rows nearly repeat a training row of b (1 more in the report); "
+        "too few rows remain for a result without near duplicates (7)",
+        "faq: not checked for near duplicates of a training row of c: it's gone.",
+    ]
 
 
 def test_only_a_copy_of_a_whole_row_counts_as_trained_on(tmp_path: Path) -> None:
