@@ -1,9 +1,11 @@
-"""Finds the words in which an answer differs from its reference, and shortens a text around them."""
+"""Finds the words in which an answer differs from its reference, and shortens texts to what differs."""
 
 import json
 import re
+from collections.abc import Iterable
 from difflib import SequenceMatcher
 from os.path import commonprefix
+from statistics import median_high
 
 from raylm.data.problems import as_utf8
 from raylm.evaluation.kinds.labels import normalize_answer
@@ -48,6 +50,29 @@ def shorten_spans(spans: Spans) -> str:
                 pieces[index] = f"{head}…{piece[-_CONTEXT_CHARS:]}"
     line = "".join(pieces).strip()
     return line if len(line) <= _LINE_CHARS else f"{line[:_LINE_CHARS]}…"
+
+
+def shorten_question(question: str, questions: Iterable[str]) -> str:
+    """Returns a question as one line for a terminal. If it's too long, it loses the start and the end that it shares
+    with at least half of the task's other `questions`, such as an instruction."""
+    line = " ".join(question.split())
+    others = [_TOKEN.findall(other) for other in {" ".join(each.split()) for each in questions} - {line}]
+    if len(line) > _LINE_CHARS and others:
+        tokens = _TOKEN.findall(line)
+        start = _count_shared_tokens(tokens, others)
+        end = len(tokens) - _count_shared_tokens(tokens[::-1], [other[::-1] for other in others])
+        if own := "".join(tokens[start:end]):
+            line = _elide("".join(tokens[:start])) + own + _elide("".join(tokens[end:]))
+    return shorten_spans([(line, False)])
+
+
+def _count_shared_tokens(tokens: list[str], others: list[list[str]]) -> int:
+    return median_high(len(commonprefix([tokens, other])) for other in others)  # noqa: RUF071 (these aren't paths)
+
+
+def _elide(shared: str) -> str:
+    """A few shared words are more likely part of the input than an instruction, so they stay."""
+    return shared if len(shared) <= _CONTEXT_CHARS else "…"
 
 
 def _format_json(text: str) -> str:

@@ -5,7 +5,7 @@ from typing import Literal
 
 from raylm.evaluation.comparison.report import TaskResult
 from raylm.evaluation.comparison.truncation import TRUNCATED
-from raylm.evaluation.display.differences import mark_differences, shorten_spans
+from raylm.evaluation.display.differences import mark_differences, shorten_question, shorten_spans
 from raylm.evaluation.kinds.breakdown import build_breakdown
 from raylm.evaluation.results import Results, RowResult, is_counted
 from raylm.reports.answers import ShownAnswers, ShownText, TaskAnswers
@@ -55,7 +55,8 @@ def format_answers(answers: Mapping[str, TaskAnswers]) -> list[str]:
             lines += ["", f"{task}: {shown.summary}, worst first"]
             for row in rows:
                 cells = [[text.heading, ", ".join(text.grades), shorten_spans(text.spans)] for text in row.texts]
-                lines += ["", *align_columns([["question", "", shorten_spans([(row.question, False)])], *cells])]
+                question = shorten_question(row.question, [other.question for other in shown.rows])
+                lines += ["", *align_columns([["question", "", question], *cells])]
             break
     return [*lines, ""] if lines else []
 

@@ -139,6 +139,15 @@ new       wrong  a
     )
 
 
+def test_the_terminal_shows_the_part_of_a_long_question_that_differs() -> None:
+    rules = "Sort this ticket into one of our queues.\n" * 5
+    questions = [f"{rules}{text}\nAnswer with the queue's name only." for text in ("Late parcel", "Lost card")]
+    new = number(*[matched(0, question=question) for question in (*questions, "Why?")])
+    lines = format_answers({"task": collect(["exact_match"], new=new)})
+    shown = [line.split(maxsplit=1)[1] for line in lines if line.startswith("question")]
+    assert shown == ["…Late parcel…", "…Lost card…", "Why?"]
+
+
 @pytest.mark.parametrize(("trained_ids", "num_rows"), [([0, 1], 3), ([0, 1, 2, 3, 4], 5)])
 def test_the_counts_add_up_to_the_tables(tmp_path: Path, trained_ids: list[int], num_rows: int) -> None:
     new = number(*[matched(100, label="a")] * 4, *[matched(0, label="a")] * 2)
