@@ -4,8 +4,9 @@ Each model's results and each report get a folder that's named after its content
 """
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from types import MappingProxyType
 from typing import TYPE_CHECKING
 
 from raylm.cluster.connection import connect_when_needed
@@ -160,16 +161,14 @@ def run_evaluation(explicit: EvaluateConfig) -> EvaluationResult:
         folders = [_save_results(config, output, model, jobs, rows) for model, rows in scored]
 
     check_patterns(jobs, results, format_path(str(folders[-1])))
-    tasks = [job.name for job in jobs]
+    tasks = {job.name: job.location for job in jobs}
     settings = ComparisonConfig(metrics=config.metrics, margin=config.margin)
     comparison = compare_folders(folders, settings, tasks, uses_near_duplicates=config.find_near_duplicates)
     if new_model := plans[-1].model:
         shown = [*comparison.results, *comparison.near_duplicates.labeled_results]
         files = [source.path for source in config.data]
-        sources = {job.name: job.source for job in jobs}
-        add_evaluation_to_run(
-            explicit, new_model, shown, comparison.answers, parse_path(comparison.report), files, sources
-        )
+        report = parse_path(comparison.report)
+        add_evaluation_to_run(explicit, new_model, jobs, shown, comparison.answers, report, files)
     return comparison
 
 
@@ -184,7 +183,7 @@ def check_evaluation(config: EvaluateConfig) -> None:
 def compare_folders(
     paths: Sequence[AnyPath],
     config: ComparisonConfig,
-    tasks: Sequence[str] = (),
+    tasks: Mapping[str, str] = MappingProxyType({}),
     *,
     uses_near_duplicates: bool = True,
 ) -> EvaluationResult:
@@ -192,6 +191,7 @@ def compare_folders(
 
     Args:
         paths: Each model's results folder, the new model last.
+        tasks: Each task to compare -> its `Job.location`. By default, all tasks in the folders are compared.
         uses_near_duplicates: Whether to use the near duplicates stored in the folders.
 
     Raises:
@@ -199,7 +199,7 @@ def compare_folders(
     """
     folders = label_folders(paths)
     metrics = config.metrics
-    models = {name: read_results(folder, tasks) for name, folder in folders.items()}
+    models = {name: read_results(folder, list(tasks)) for name, folder in folders.items()}
     near_duplicates = read_near_duplicates(folders, models) if uses_near_duplicates else {}
     trained_ids = collect_trained_ids(near_duplicates)
     results = summarize_results(models, metrics, trained_ids)
@@ -208,7 +208,7 @@ def compare_folders(
     check_margins(config.margin, reported)
     duplicates = summarize_without_duplicates(near_duplicates, models, results, metrics)
     answers = collect_answers(models, results, trained_ids)
-    report = write_evaluation_report(paths[-1].parent, results, models, answers, duplicates)
+    report = write_evaluation_report(paths[-1].parent, results, models, answers, duplicates, tasks)
     locations = {name: to_location(folder) for name, folder in folders.items()}
     unused = find_unused(models)
     check = check_results(results, unused, config.margin)

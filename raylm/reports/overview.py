@@ -48,7 +48,7 @@ class RunOverview:
 
     Attributes:
         metrics: The key numbers by label. A label says which steps its number comes from.
-        evaluation: The latest comparison with the base model.
+        evaluation: Its comparisons with the base model.
         num_steps: None before the workers start.
         loss_rise: A sentence if the run ended far above its lowest loss.
     """
@@ -60,6 +60,11 @@ class RunOverview:
     step: int
     num_steps: int | None
     loss_rise: str = ""
+
+    @property
+    def reports(self) -> set[str]:
+        """The folders of its evaluations' reports, relative to the run."""
+        return {dataset.report for dataset in self.evaluation.datasets if dataset.report} if self.evaluation else set()
 
 
 def read_overview(run: RunDir, series: Mapping[str, Series]) -> RunOverview:

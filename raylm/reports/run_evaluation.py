@@ -17,53 +17,82 @@ _URGENCY = {"worse": 2, "may be guessing": 1}
 
 @dataclass(frozen=True, slots=True)
 class ShownVerdict:
-    """One metric on one task. `scores` has the base model's and the run's, such as `3.2 → 0.1`.
-
-    `source` tells apart tasks with the same name, such as two files called test.jsonl.
-    """
+    """One metric on one task. `scores` has the base model's and the run's, such as `3.2 → 0.1`."""
 
     task: str
     metric: str
     num_rows: int
     scores: str
     verdict: str
-    source: str = ""
 
     @property
-    def weight(self) -> int:
-        """How many rows stand behind the verdict."""
-        return 0 if self.verdict == "cannot tell" else self.num_rows
+    def urgency(self) -> int:
+        """Higher for bad news, which is shown first."""
+        return _URGENCY.get(self.verdict, 0)
 
 
-class RunEvaluation(BaseModel):
-    """An evaluation of the model that a run exported at `step`."""
+@dataclass(frozen=True, slots=True)
+class DatasetEvaluation:
+    """What one evaluation found on one dataset or task. It's kept or replaced as a whole, so that a verdict never
+    appears beside another evaluation's answers or report.
 
-    step: int
+    Attributes:
+        source: A digest that tells apart datasets with the same name, such as two files called test.csv.
+        file: Where its rows came from. Empty if that's unknown, or private.
+        time: When it was evaluated, in seconds since the epoch, if that's known.
+        answers: Task -> its worst answers and its breakdown.
+        report: The report's folder, relative to the run so that both can move together. Empty if either is in a bucket.
+    """
+
+    name: str
+    source: str
+    file: str
+    time: float | None
     verdicts: list[ShownVerdict]
     answers: dict[str, TaskAnswers]
     report: str
-    """The full report's folder, relative to the run so that both can move together. Empty if either is in a bucket."""
+
+    @property
+    def weight(self) -> int:
+        """How many rows stand behind its strongest verdict."""
+        return max((shown.num_rows for shown in self.verdicts if shown.verdict != "cannot tell"), default=0)
+
+    @property
+    def urgency(self) -> int:
+        """The urgency of its worst verdict."""
+        return max((shown.urgency for shown in self.verdicts), default=0)
+
+
+class RunEvaluation(BaseModel):
+    """The evaluations of the model that a run exported at `step`."""
+
+    step: int
+    datasets: list[DatasetEvaluation]
+
+    @property
+    def verdicts(self) -> list[ShownVerdict]:
+        """The verdicts on all datasets."""
+        return [shown for dataset in self.datasets for shown in dataset.verdicts]
 
     def add_to(self, earlier: "RunEvaluation | None") -> "RunEvaluation":
         """Returns what's known about this step, with any `worse` first, so that a short headline can't hide it.
 
-        Each task and metric keeps the verdict with the most rows, unless that's `cannot tell`. The latest wins a tie.
+        Each dataset keeps the evaluation with the most rows, not counting `cannot tell`. The latest wins a tie.
         """
-        if earlier is None or earlier.step != self.step:
-            earlier = self
-        kept: dict[tuple[str, str, str], ShownVerdict] = {}
-        for shown in (*self.verdicts, *earlier.verdicts):
-            key = (shown.task, shown.source, shown.metric)
-            kept[key] = max(kept.get(key, shown), shown, key=lambda each: each.weight)
-        verdicts = sorted(kept.values(), key=lambda shown: _URGENCY.get(shown.verdict, 0), reverse=True)
-        return self.model_copy(update={"verdicts": verdicts, "answers": self.answers or earlier.answers})
+        earlier_datasets = earlier.datasets if earlier and earlier.step == self.step else []
+        kept: dict[tuple[str, str], DatasetEvaluation] = {}
+        for dataset in (*self.datasets, *earlier_datasets):
+            key = (dataset.name, dataset.source)
+            kept[key] = max(kept.get(key, dataset), dataset, key=lambda each: each.weight)
+        datasets = sorted(kept.values(), key=lambda dataset: dataset.urgency, reverse=True)
+        return RunEvaluation(step=self.step, datasets=datasets)
 
 
 _EVALUATION = Stored("run evaluation", RunEvaluation)
 
 
 def read_run_evaluation(run: RunDir) -> RunEvaluation | None:
-    """Returns a run's latest evaluation, or None if it has none or its file is damaged."""
+    """Returns a run's evaluations, or None if it has none or their file is damaged."""
     with suppress(FileNotFoundError, ValueError):
         return _EVALUATION.read(run.evaluation)
     return None

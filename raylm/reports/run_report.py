@@ -7,6 +7,7 @@ from contextlib import suppress
 from itertools import pairwise
 from pathlib import Path
 from typing import Any
+from urllib.parse import quote
 
 import numpy as np
 from pydantic import JsonValue
@@ -78,13 +79,15 @@ def write_run_report(run: RunDir) -> Path:
     config = _load_settings(run.path)
     name = (config and config.metrics.run_name) or run.path.name
     series = read_series(run.path)
+    overview = read_overview(run, series)
     summary = None
     with suppress(RunDirError):  # the curves are still useful if config.yaml is missing or edited
         summary = summarize_run(run.path, run.path)
     body = render(
         "reports/report.html.jinja",
         name=name,
-        overview=read_overview(run, series),
+        overview=overview,
+        report_urls={report: f"./{quote(report)}/report.html" for report in overview.reports},
         summary=summary,
         panels=to_json(build_panels({name: series})).decode(),
         details=details,

@@ -46,5 +46,11 @@ CHANGES: list[Change] = [
     Added("trial", "has_comparable_loss", was=False),
     Removed("trial", "stop_step"),
     Widened("settings", "training.compile"),
+    Converted("run evaluation", "datasets", conversions.group_run_verdicts),
+    Removed("run evaluation", "verdicts"),
+    Removed("run evaluation", "answers"),
+    Removed("run evaluation", "report"),
+    Added("evaluation report", "files", was={}),
+    Added("evaluation report", "time", was=None),
 ]
 """An entry's `kind` is the name of a `Stored` type, or `settings` for training settings wherever they're stored."""

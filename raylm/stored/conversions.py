@@ -4,6 +4,7 @@ They describe earlier releases, so they use literals and import nothing that cou
 """
 
 import json
+import re
 from functools import cache
 from importlib.resources import files
 from typing import Any
@@ -63,7 +64,7 @@ def convert_report_answers(report: Tree) -> None:
 
 def convert_run_answers(evaluation: Tree) -> None:
     """Format 12 had one list of answers for all tasks."""
-    rows = evaluation["answers"]
+    rows = evaluation.get("answers")
     if isinstance(rows, list):
         evaluation["answers"] = {"all tasks": _convert_answers(rows)} if rows else {}
 
@@ -91,6 +92,43 @@ def complete_settings(attempt: Tree) -> None:
         del attempt["given"]["schedule.name"]
     if schedule["warmup_ratio"] == "auto" and schedule["warmup_steps"] is None:
         schedule["warmup_ratio"] = 0.05
+
+
+def group_run_verdicts(evaluation: Tree) -> None:
+    """Up to format 15, a run had the verdicts of all its evaluations, but only the latest answers and report.
+
+    These two join the verdicts that they evidently belong to, and otherwise stand alone.
+    """
+    if "datasets" in evaluation:
+        return
+    datasets: dict[tuple[str, str], Tree] = {}
+    for shown in evaluation["verdicts"]:
+        key = (_name_dataset(shown["task"]), shown.pop("source"))
+        datasets.setdefault(key, _start_dataset(*key))["verdicts"].append(shown)
+    rest = _start_dataset("", "")
+    for task, answers in evaluation["answers"].items():
+        owners = [dataset for dataset in datasets.values() if _could_own(dataset, task, answers)]
+        owner = owners[0] if len(owners) == 1 else rest
+        owner["answers"][task] = answers
+    everything = [*datasets.values(), rest]
+    with_answers = [dataset for dataset in everything if dataset["answers"]]
+    for dataset in with_answers or [everything[0] if len(datasets) == 1 else rest]:
+        dataset["report"] = evaluation["report"]
+    evaluation["datasets"] = [each for each in everything if each["verdicts"] or each["answers"] or each["report"]]
+
+
+def _name_dataset(task: str) -> str:
+    return re.sub("(-answers|-judged)?( without near duplicates)?$", "", task)
+
+
+def _start_dataset(name: str, source: str) -> Tree:
+    return {"name": name, "source": source, "file": "", "time": None, "verdicts": [], "answers": {}, "report": ""}
+
+
+def _could_own(dataset: Tree, task: str, answers: Tree) -> bool:
+    """Graded answers cover all of their verdict's rows. The samples that come with a loss don't."""
+    counts = [shown["num_rows"] for shown in dataset["verdicts"] if shown["task"] == task]
+    return bool(counts) and (answers.get("num_wrong") is None or answers["num_rows"] in counts)
 
 
 def _convert_answers(rows: list[Tree]) -> Tree:

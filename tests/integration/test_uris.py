@@ -192,7 +192,7 @@ def test_run_is_trained_from_a_uri_and_used_on_another_machine(
     assert result.report.startswith(f"{RUN}/evals/report-")
     assert parse_path(result.report).is_file()
     assert set(result.rows_dataframe.model) == {"base", "one"}
-    assert raylm.compare(*result.folders.values()).report == result.report
+    assert raylm.compare(*result.folders.values()).answers == result.answers
     assert list(result.folders) == ["base", "one"]
     assert {rows["one"].problem for rows in result.near_duplicates.rows.values()} == {""}
     assert raylm.merge_adapter(f"{RUN}/adapter", "merged").base == BASE

@@ -52,7 +52,8 @@ def test_reading_gives_the_recorded_results_and_changes_nothing(expected, tmp_pa
     evaluation = read_run_evaluation(RunDir(tmp_path / "runs/done"))
     assert [shown.scores for shown in evaluation.verdicts] == [shown["scores"] for shown in stored["verdicts"]]
     assert evaluation.verdicts
-    assert "What is" in next(iter(evaluation.answers.values())).rows[0].question
+    assert "What is" in next(iter(evaluation.datasets[-1].answers.values())).rows[0].question
+    assert evaluation.datasets[-1].report == stored["report"]
     (folder,) = Path("evaluations").glob("report-*")
     report = read_evaluation_report(folder)
     assert report.table == json.loads((folder / "report.json").read_text())["table"]

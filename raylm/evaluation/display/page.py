@@ -2,27 +2,29 @@
 
 import logging
 import os
+import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from types import MappingProxyType
 
 from raylm.config.evaluation import EvaluateConfig
 from raylm.data.duplicates.search import DuplicateExample
 from raylm.errors import DataError
 from raylm.evaluation.comparison.report import TaskResult, build_results_table, find_unused, format_metric, format_notes
 from raylm.evaluation.overlap.duplicates import WITHOUT_DUPLICATES, DuplicateReport
-from raylm.evaluation.results import Results, name_folder
+from raylm.evaluation.questions.jobs import Job
+from raylm.evaluation.results import Results, name_dataset, name_folder
 from raylm.models.resolved import ResolvedModel
 from raylm.reports.answers import TaskAnswers
 from raylm.reports.pages.render import render, write_report
-from raylm.reports.run_evaluation import RunEvaluation, ShownVerdict
+from raylm.reports.run_evaluation import DatasetEvaluation, RunEvaluation, ShownVerdict
 from raylm.reports.run_report import update_run_report
 from raylm.runs.events import read_start_time
 from raylm.runs.outputs import stage_output
 from raylm.runs.run_dir import HELD_OUT_FILE
 from raylm.storage.files import write_atomically
 from raylm.storage.paths import AnyPath, parse_path, to_location
+from raylm.storage.urls import hide_folders
 from raylm.stored.reader import Stored
 
 logger = logging.getLogger(__name__)
@@ -42,6 +44,8 @@ class EvaluationReport:
         verdicts: One for each row of the table below the headings.
         answers: Task -> its worst answers, and its accuracy by label or JSON field.
         near_duplicates: Task -> some of its rows that nearly repeat a training row.
+        files: Dataset or task -> where its rows came from, if that's known.
+        time: When it was last written, in seconds since the epoch, if that's known.
     """
 
     models: list[str]
@@ -50,6 +54,8 @@ class EvaluationReport:
     notes: list[str]
     answers: dict[str, TaskAnswers]
     near_duplicates: dict[str, list[DuplicateExample]] = field(default_factory=dict)
+    files: dict[str, str] = field(default_factory=dict)
+    time: float | None = None
 
 
 _REPORT = Stored("evaluation report", EvaluationReport)
@@ -61,8 +67,13 @@ def write_evaluation_report(
     models: Mapping[str, Results],
     answers: dict[str, TaskAnswers],
     duplicates: DuplicateReport,
+    locations: Mapping[str, str],
 ) -> AnyPath:
-    """Writes report.json and report.html to their own folder in `output`, and returns the HTML file's path."""
+    """Writes report.json and report.html to their own folder in `output`, and returns the HTML file's path.
+
+    Args:
+        locations: Task -> `Job.location`. A bucket doesn't get their absolute paths.
+    """
     results = [*results, *duplicates.labeled_results]
     report = EvaluationReport(
         models=list(models),
@@ -71,8 +82,11 @@ def write_evaluation_report(
         notes=[*format_notes(results, find_unused(models)), *duplicates.format_notes()],
         answers=answers,
         near_duplicates=duplicates.examples,
+        files={name_dataset(task): location for task, location in locations.items() if location},
     )
     folder = output / name_folder(f"report-{'-vs-'.join(reversed(report.models))}", report)
+    files = report.files if isinstance(output, Path) else hide_folders(report.files)
+    report = replace(report, files=files, time=time.time())  # after naming the folder, which a repeat must find again
     with stage_output(folder, may_exist=True) as staged:
         staged.mkdir(exist_ok=True)
         write_atomically(staged / REPORT_DATA_FILE, _REPORT.adapter.dump_json(report))
@@ -91,54 +105,65 @@ def read_evaluation_report(folder: Path) -> EvaluationReport:
 def add_evaluation_to_run(
     explicit: EvaluateConfig,
     model: ResolvedModel,
+    jobs: Sequence[Job],
     results: Sequence[TaskResult],
     answers: Mapping[str, TaskAnswers],
     report: AnyPath,
     files: Sequence[str] = (),
-    sources: Mapping[str, str] = MappingProxyType({}),
 ) -> None:
-    """Saves the verdicts and each task's first answers in the run, if they compare it with its base model.
+    """Saves each dataset's verdicts and first answers in the run, if they compare it with its base model.
 
     A bucket or another user's folder only gets the verdicts on the run's own validation set. A stranger's run could
-    name any of the user's files, so rows only go to a bucket if the evaluated files are its held-out rows. A
-    read-only or damaged run only warns.
-
-    Args:
-        sources: Task -> `Job.source`.
+    name any of the user's files, so rows and file names only go to a bucket if the evaluated files are its held-out
+    rows. A read-only or damaged run only warns.
     """
     if not (model.run and model.step and _is_before_and_after(explicit, model)):
         return
     run = parse_path(model.run)
     has_users_rows = bool(explicit.data or explicit.tasks or explicit.suite)
-    first_answers = {task: replace(shown, rows=shown.rows[:_MAX_RUN_ANSWERS]) for task, shown in answers.items()}
     has_the_rows = not isinstance(run, Path) and list(files) == [to_location(run / HELD_OUT_FILE)]
     link = ""
     if isinstance(run, Path) and isinstance(report, Path):
         link = os.path.relpath(report.resolve().parent, run)
     try:
         is_own_folder = isinstance(run, Path) and run.stat().st_uid == os.geteuid()
-        evaluation = RunEvaluation(
-            step=model.step,
-            verdicts=_list_verdicts(results, sources),
-            answers=first_answers if is_own_folder or has_the_rows else {},
-            report=link,
-        )
+        names = dict.fromkeys(name_dataset(job.name) for job in jobs)
+        datasets = [_collect_dataset(name, jobs, results, answers, link) for name in names]
+        if not (is_own_folder or has_the_rows):
+            datasets = [replace(dataset, file="", answers={}) for dataset in datasets]
         is_overwritten = read_start_time(run) != model.ancestors[0].started
         if (is_own_folder or not has_users_rows) and not is_overwritten:
-            update_run_report(run, evaluation)
+            update_run_report(run, RunEvaluation(step=model.step, datasets=datasets))
     except Exception as error:  # the run's report is optional, so not even a bug in it may cost the verdict
         logger.warning("The results couldn't be added to the run's own report: %s", error)
 
 
-def _list_verdicts(results: Sequence[TaskResult], sources: Mapping[str, str]) -> list[ShownVerdict]:
+def _collect_dataset(
+    name: str, jobs: Sequence[Job], results: Sequence[TaskResult], answers: Mapping[str, TaskAnswers], link: str
+) -> DatasetEvaluation:
+    """Returns a dataset's part of an evaluation. Its tasks stay together, since one can withhold another's `better`."""
+    own_jobs = [job for job in jobs if name_dataset(job.name) == name]
+    tasks = {job.name for job in own_jobs}
+    first_answers = {task: replace(shown, rows=shown.rows[:_MAX_RUN_ANSWERS]) for task, shown in answers.items()}
+    return DatasetEvaluation(
+        name=name,
+        source=" ".join(sorted({job.source for job in own_jobs})),
+        file=own_jobs[0].location,
+        time=time.time(),
+        verdicts=_list_verdicts([each for each in results if each.task.removesuffix(WITHOUT_DUPLICATES) in tasks]),
+        answers={task: shown for task, shown in first_answers.items() if task in tasks},
+        report=link,
+    )
+
+
+def _list_verdicts(results: Sequence[TaskResult]) -> list[ShownVerdict]:
     tasks_with_loss = {result.task for result in results if result.metric == "loss"}
     verdicts = []
     for result in results:
         if result.verdict and (result.metric != "perplexity" or result.task not in tasks_with_loss):
             change = " → ".join(format_metric(result.metric, score.value) for score in result.scores.values())
-            source = sources.get(result.task.removesuffix(WITHOUT_DUPLICATES), "")
-            verdicts.append(ShownVerdict(result.task, result.metric, result.rows, change, result.verdict, source))
-    return verdicts
+            verdicts.append(ShownVerdict(result.task, result.metric, result.rows, change, result.verdict))
+    return sorted(verdicts, key=lambda shown: shown.urgency, reverse=True)
 
 
 def _is_before_and_after(explicit: EvaluateConfig, model: ResolvedModel) -> bool:

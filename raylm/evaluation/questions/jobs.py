@@ -118,6 +118,12 @@ class Job:
         ]
         return compute_key([make_path_absolute(path) for path in paths])
 
+    @property
+    def location(self) -> str:
+        """Where its rows come from, for people to read. It has no URL's secrets, and is empty for an lm-eval task."""
+        paths = [format_path(make_path_absolute(file.path)) for file in self.files]
+        return f"{paths[0]} and {len(paths) - 1:,} more" if len(paths) > 1 else "".join(paths)
+
     def compute_scoring_key(self, config: EvaluateConfig) -> str:
         """Returns a digest of what the rows' log-likelihoods depend on, apart from the model."""
         if self.task:

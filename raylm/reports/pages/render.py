@@ -3,6 +3,7 @@
 import base64
 import hashlib
 import json
+import time
 from collections.abc import Sequence
 from functools import cache
 from pathlib import Path
@@ -81,6 +82,10 @@ def format_cell(value: object) -> str:
     return "" if value is None else str(value)
 
 
+def _format_date(seconds: float) -> str:
+    return time.strftime("%Y-%m-%d %H:%M", time.localtime(seconds))
+
+
 def _hash_script(source: str) -> str:
     """Returns the entry of a content security policy that allows an inline script."""
     return f"'sha256-{base64.b64encode(hashlib.sha256(source.encode()).digest()).decode()}'"
@@ -98,5 +103,6 @@ def _create_environment() -> "Environment":
         undefined=ChainableUndefined,  # an unfinished run has no values for some variables
     )
     environment.filters["text"] = format_cell
+    environment.filters["date"] = _format_date
     environment.filters["duration"] = format_duration
     return environment

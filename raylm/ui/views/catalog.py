@@ -37,6 +37,8 @@ class ListedEvaluation:
     name: str
     against: str
     results: list[tuple[str, str, str]]
+    files: list[str]
+    time: float | None
 
 
 class _FileCache(Generic[ValueT]):
@@ -133,7 +135,8 @@ class Catalog:
             (f"{cells[0]} {cells[1]}", cells[column], verdict)
             for cells, verdict in zip(rows, report.verdicts, strict=True)
         ]
-        return ListedEvaluation(name, report.models[0] if len(report.models) > 1 else "", results)
+        against = report.models[0] if len(report.models) > 1 else ""
+        return ListedEvaluation(name, against, results, list(report.files.values()), report.time)
 
 
 def read_version(path: Path) -> tuple[int, int] | None:

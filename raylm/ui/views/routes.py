@@ -5,6 +5,7 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Annotated
+from urllib.parse import urlencode
 
 from fastapi import APIRouter, Query
 from fastapi.responses import HTMLResponse, Response
@@ -63,6 +64,7 @@ def create_router(config: UiConfig, commands: CommandManager) -> APIRouter:
             except (RaylmError, OSError) as error:
                 problems.append(str(error))
         runs.sort(key=lambda named: named[1].date, reverse=True)
+        evaluations.sort(key=lambda evaluation: evaluation.time or 0, reverse=True)
         jobs = {job.record.run_name: job for job in list_jobs(config) if _is_shown(job)}
         return render(
             "ui/views/runs.html.jinja",
@@ -87,6 +89,7 @@ def create_router(config: UiConfig, commands: CommandManager) -> APIRouter:
         overview = read_overview(RunDir(path), catalog.read_series(name) if has_files else {})
         if job:
             overview = replace(overview, state=_combine_states(job, overview.state))
+        reports = {report: catalog.find_evaluation(path / report) for report in overview.reports}
         return render(
             "ui/views/run.html.jinja",
             name=name,
@@ -100,7 +103,7 @@ def create_router(config: UiConfig, commands: CommandManager) -> APIRouter:
             read_only=config.read_only,
             has_files=has_files,
             evaluation_version=read_version(RunDir(path).evaluation),
-            evaluation_name=catalog.find_evaluation(path / overview.evaluation.report) if overview.evaluation else None,
+            report_urls={key: f"#/evaluation?{urlencode({'name': found})}" for key, found in reports.items() if found},
             summary=catalog.summarize_run(name) if has_files else None,
         )
 

@@ -1,5 +1,7 @@
 """An evaluation's verdicts and answers in the run's report and in the web UI."""
 
+import json
+import re
 import shlex
 from dataclasses import replace
 from pathlib import Path
@@ -10,12 +12,16 @@ import pytest
 from fastapi.testclient import TestClient
 
 from raylm.cli.entry import main
-from raylm.config.evaluation import EvaluateConfig
+from raylm.config.evaluation import ComparisonConfig, EvaluateConfig
 from raylm.config.ui import UiConfig
+from raylm.data.detection.resolve import SourceFile
 from raylm.evaluation.comparison.report import TaskResult
 from raylm.evaluation.comparison.statistics import Estimate
 from raylm.evaluation.comparison.verdicts import Verdict
 from raylm.evaluation.display.page import add_evaluation_to_run
+from raylm.evaluation.questions.jobs import Job
+from raylm.evaluation.results import write_results
+from raylm.evaluation.run import compare_folders
 from raylm.models.files.export_record import RECORD_FILE, ExportRecord
 from raylm.models.resolved import Ancestor, ResolvedModel
 from raylm.reports.answers import Breakdown, PartAccuracy, ShownAnswers, ShownText, TaskAnswers
@@ -65,6 +71,7 @@ def test_the_command_in_a_report_adds_answers_to_it(
 
 
 ANSWERS = {"task": TaskAnswers([ShownAnswers("Why?", [ShownText("run", [("Because.", False)])])], num_rows=1)}
+TASKS = ("test", "test-answers")
 
 
 def describe_export(run: Path) -> ResolvedModel:
@@ -72,8 +79,12 @@ def describe_export(run: Path) -> ResolvedModel:
     return ResolvedModel("run", str(run / "export"), run=str(run), step=1, ancestors=(ancestor,))
 
 
+def make_job(name: str, file: str = "rows.csv") -> Job:
+    return Job(name, [SourceFile(file)], [])
+
+
 def add_answers_to_run(config: EvaluateConfig, model: ResolvedModel, answers: dict[str, TaskAnswers]) -> None:
-    add_evaluation_to_run(config, model, [], answers, Path("evals/report/report.html"))
+    add_evaluation_to_run(config, model, [make_job("task")], [], answers, Path("evals/report/report.html"))
 
 
 def is_added(model: ResolvedModel, **settings: object) -> bool:
@@ -86,7 +97,9 @@ def make_result(task: str, metric: str, before: float, after: float, verdict: Ve
     return TaskResult(task, metric, rows=rows, groups=rows, skipped=0, notes={}, scores=scores, verdict=verdict)
 
 
-@pytest.mark.parametrize(("output", "links"), [("runs/evals/a b", ["#/evaluation?name=evals%2Fa+b"]), ("private", [])])
+@pytest.mark.parametrize(
+    ("output", "links"), [("runs/evals/a b", ["#/evaluation?name=evals%2Fa+b"] * 8), ("private", [])]
+)
 def test_the_page_and_the_report_lead_with_the_verdicts(tmp_path: Path, output: str, links: list[str]) -> None:
     run = write_run(tmp_path / "runs/run", [1])
     (tmp_path / output).mkdir(parents=True)
@@ -94,19 +107,18 @@ def test_the_page_and_the_report_lead_with_the_verdicts(tmp_path: Path, output: 
     results = [make_result("chats", "loss", 2, 1, "better"), make_result("chats", "perplexity", 7.4, 2.7, "better")]
     results += [make_result(f"quiz{number}", "accuracy", 0.5, 0.5, "within noise") for number in range(6)]
     results.append(make_result("last", "accuracy", 0.9, 0.1, "worse"))
+    jobs = [make_job(result.task) for result in results]
     add_evaluation_to_run(
-        EvaluateConfig(model="run"), describe_export(run), results, {}, tmp_path / output / "report.html"
+        EvaluateConfig(model="run"), describe_export(run), jobs, results, {}, tmp_path / output / "report.html"
     )
 
     folder = (tmp_path / "runs").rename(tmp_path / "moved")
     page = Page(TestClient(create_app(UiConfig(folder=str(folder)))).get("/views/run?name=run").text)
     for shown in (page, Page((folder / "run/report.html").read_text())):
         words = " ".join(shown.text.split())
-        assert (
-            "base trained on rows.jsonl (method full, objective sft) worse last: accuracy 90.0% → 10.0% on 30 rows "
-            "better chats: loss 2 → 1 on 30 rows within noise quiz0"
-        ) in words
-        assert "Step 1 compared with the base model. 2 more not shown." in words
+        assert "objective sft) worse last: accuracy 90.0% → 10.0% on 30 rows rows.csv" in words
+        assert "better chats: loss 2 → 1 on 30 rows rows.csv" in words
+        assert "Step 1 compared with the base model." in words
     assert [link["href"] for link in page.find("a")] == links
 
 
@@ -116,9 +128,8 @@ def test_a_run_keeps_each_tasks_strongest_verdict(tmp_path: Path) -> None:
     def add(task: str, verdict: Verdict, rows: int, step: int = 1, source: str = "a") -> list[tuple[str, str]]:
         results = [make_result(task, "loss", 2, 1, verdict, rows)]
         model = replace(describe_export(run), step=step)
-        add_evaluation_to_run(
-            EvaluateConfig(model="run"), model, results, {}, tmp_path / "report.html", [], {task: source}
-        )
+        jobs = [make_job(task, source)]
+        add_evaluation_to_run(EvaluateConfig(model="run"), model, jobs, results, {}, tmp_path / "report.html")
         return [(shown.task, shown.verdict) for shown in read_run_evaluation(RunDir(run)).verdicts]
 
     add("general", "worse", 50)
@@ -130,6 +141,59 @@ def test_a_run_keeps_each_tasks_strongest_verdict(tmp_path: Path) -> None:
     assert add("general", "within noise", 50) == [("general", "within noise"), ("held-out", "better")]
     assert add("held-out", "worse", 10, source="b")[::2] == [("held-out", "worse"), ("held-out", "better")]
     assert add("held-out", "cannot tell", 5, step=2) == [("held-out", "cannot tell")]
+
+
+def test_each_verdict_stays_with_its_own_file_answers_and_report(tmp_path: Path) -> None:
+    run = write_run(tmp_path / "run", [1])
+    client = TestClient(create_app(UiConfig(folder=str(tmp_path))))
+
+    def evaluate(month: str, num_rows: int) -> str:
+        jobs = [make_job(task, f"https://ann:hunter2@host/{month}/test.csv?key=hunter2") for task in TASKS]
+        folders = [tmp_path / "evals" / name for name in ("base", "run")]
+        for folder, nats in zip(folders, (2.0, 1.0), strict=True):
+            line = {"question": f"{month} of {num_rows}", "answer": "a", "nats": nats, "tokens": 1, "bytes": 1}
+            folder.mkdir(parents=True, exist_ok=True)
+            write_results(folder, {task: [{"id": row, **line} for row in range(num_rows)] for task in TASKS})
+        result = compare_folders(folders, ComparisonConfig(), {job.name: job.location for job in jobs})
+        report = Path(result.report)
+        model = describe_export(run)
+        add_evaluation_to_run(EvaluateConfig(model="run"), model, jobs, result.results, result.answers, report)
+        return report.parent.name
+
+    january = evaluate("jan", 40)
+    assert evaluate("jan", 40) == january
+    assert evaluate("jan", 12) != january
+    february = evaluate("feb", 24)
+
+    page = Page((run / "report.html").read_text())
+    words = " ".join(page.text.split())
+    shown = re.findall(r"test-answers: loss 2 → 1 on (\d+) rows \S+/(\w+)/test.csv \d{4}-", words)
+    assert shown == [("24", "feb"), ("40", "jan")]
+    assert [link["href"] for link in page.find("a")] == [
+        f"./../evals/{name}/report.html" for name in (february, january)
+    ]
+    assert set(re.findall(r"(?:jan|feb) of \d+", words)) == {"jan of 40", "feb of 24"}
+    _, file, _, date = Page(client.get("/views/runs").text).rows()[f"evals/{january}"]
+    assert file.endswith("host/jan/test.csv")
+    assert f"{date} test: {file}" in " ".join(
+        Page(client.get(f"/views/evaluation?name=evals/{january}").text).text.split()
+    )
+    assert not any(b"hunter2" in path.read_bytes() for path in tmp_path.rglob("*") if path.is_file())
+
+
+@pytest.mark.parametrize(("num_answers", "reports"), [(40, ["", "latest"]), (12, ["", "", "latest"])])
+def test_a_stored_report_only_joins_the_verdicts_that_fit_its_answers(
+    tmp_path: Path, num_answers: int, reports: list[str]
+) -> None:
+    shown = {"metric": "loss", "num_rows": 40, "scores": "2 → 1", "verdict": "better"}
+    verdicts = [{"task": task, **shown} for task in ("other", *TASKS, "test-answers without near duplicates")]
+    answers = {"test-answers": {"rows": [], "num_rows": num_answers, "num_wrong": 8}}
+    run = RunDir(tmp_path)
+    run.evaluation.write_text(json.dumps({"step": 1, "verdicts": verdicts, "answers": answers, "report": "latest"}))
+    datasets = read_run_evaluation(run).datasets
+    assert [len(dataset.verdicts) for dataset in datasets[:2]] == [1, 3]
+    assert [dataset.report for dataset in datasets] == reports
+    assert datasets[-1].answers["test-answers"].num_wrong == 8
 
 
 def test_a_bucket_runs_report_marks_an_outdated_verdict(tmp_path: Path, bucket: Any) -> None:
@@ -151,22 +215,6 @@ def test_a_run_gets_only_its_own_before_and_after(tmp_path: Path) -> None:
     assert is_added(model, data="test.jsonl")
 
 
-def test_an_evaluation_without_answers_replaces_only_another_steps_answers(tmp_path: Path) -> None:
-    run = write_run(tmp_path / "run", [1])
-    report = run / "report.html"
-    config = EvaluateConfig(model="run")
-    model = describe_export(run)
-
-    add_answers_to_run(config, model, ANSWERS)
-    add_answers_to_run(config, model, {})
-    assert "Because." in report.read_text()
-    assert "metrics=exact_match" not in report.read_text()
-
-    add_answers_to_run(config, replace(model, step=2), {})
-    assert "Because." not in report.read_text()
-    assert "metrics=exact_match" in report.read_text()
-
-
 def test_a_runs_page_has_the_breakdown_and_counts_all_mistakes(tmp_path: Path) -> None:
     run = write_run(tmp_path / "run", [1])
     breakdown = Breakdown("label", [PartAccuracy("fee", 40, {"run": 0.25}, {"refund": 30})])
@@ -184,6 +232,8 @@ def test_private_rows_stay_out_of_another_users_run(tmp_path: Path, monkeypatch:
     assert not is_added(describe_export(run), data="private.jsonl")
     assert not is_added(describe_export(run), tasks="private.yaml")
     assert is_added(describe_export(run))
+    assert not re.search(r"rows\.csv|Because", RunDir(run).evaluation.read_text())
+    assert "metrics=exact_match" in (run / "report.html").read_text()
 
 
 def test_an_unwritable_report_only_warns(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:

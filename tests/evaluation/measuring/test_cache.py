@@ -39,14 +39,14 @@ def test_each_engine_starts_once_and_a_shared_base_is_reused(
     second = build_tiny_model(tmp_path / "second/tiny-llama", initializer_range=0.2)
     moved = shutil.copytree(first, tmp_path / "moved/tiny-llama")
     settings = {"against": tiny_model_dir, "metrics": ["exact_match", "loss"], "max_tokens": 2, "sample_completions": 0}
-    reports = []
+    folders = []
     for model, num_loads in ((first, 2), (second, 3), (moved, 3)):
         data = [write_rows(model.with_name(f"{number}.jsonl"), [row]) for number, row in enumerate(ROWS)]
         result = raylm.evaluate(model, data=data, output=tmp_path / "evals", **settings)
         assert (starts.call_count, scorers.call_count) == (num_loads, num_loads)
         assert list(result.folders) == ["old-tiny-llama", "new-tiny-llama"]
-        reports.append(result.report)
-    assert reports[0] == reports[2] != reports[1]
+        folders.append(result.folders)
+    assert folders[0] == folders[2] != folders[1]
 
 
 @pytest.mark.parametrize(
