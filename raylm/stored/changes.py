@@ -60,5 +60,11 @@ CHANGES: list[Change] = [
     Widened("run evaluation", "answers.*.breakdown.kind"),
     Added("run evaluation", "answers.*.breakdown.num_reordered", was=0),
     Added("run evaluation", "answers.*.breakdown.parts.*.precision", was=None),
+    Converted("run evaluation", "datasets", conversions.group_run_verdicts),
+    Removed("run evaluation", "verdicts"),
+    Removed("run evaluation", "answers"),
+    Removed("run evaluation", "report"),
+    Added("evaluation report", "files", was={}),
+    Added("evaluation report", "time", was=None),
 ]
 """An entry's `kind` is the name of a `Stored` type, or `settings` for training settings wherever they're stored."""

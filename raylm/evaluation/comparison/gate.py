@@ -10,8 +10,9 @@ from types import MappingProxyType
 from typing import Literal
 
 from raylm.errors import ConfigError, join_names
-from raylm.evaluation.comparison.report import TaskResult, Unused, explain_verdicts, format_metric, name_test
+from raylm.evaluation.comparison.report import TaskResult, Unused, explain_verdicts, name_test
 from raylm.evaluation.comparison.statistics import METRICS
+from raylm.evaluation.comparison.table import format_metric
 from raylm.evaluation.comparison.truncation import FAILED_REWARD
 from raylm.utils.formatting import format_count
 

@@ -1,4 +1,4 @@
-"""Reads evaluation results, compares two models and formats the results table."""
+"""Summarizes each task's results, and compares two models."""
 
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
@@ -6,7 +6,7 @@ from dataclasses import dataclass, field, replace
 from types import MappingProxyType
 from typing import Literal
 
-from raylm.errors import DataError, join_names
+from raylm.errors import DataError
 from raylm.evaluation.comparison.statistics import (
     METRICS,
     MIN_ROWS,
@@ -32,7 +32,7 @@ from raylm.evaluation.comparison.verdicts import UnusedRows, Verdict, decide_ver
 from raylm.evaluation.kinds.detection import find_most_common_answer, may_be_guessing, read_kind
 from raylm.evaluation.kinds.labels import Labels
 from raylm.evaluation.results import ANSWERED, JUDGED, Results, RowResult, list_dataset_tasks, name_dataset
-from raylm.utils.formatting import align_columns, format_count
+from raylm.utils.formatting import format_count
 
 Unused = dict[str, dict[str, list[UnusedRows]]]
 """Task -> model -> the rows for which it has no result."""
@@ -47,7 +47,6 @@ _DOUBTS = {
     FAILED_REWARD: "the failed rewards could change the verdict. Return a low score instead of raising an error",
 }
 _GUESSING = "the new model may be guessing: its answers fit their own references no better than shuffled ones"
-_TESTED_VERDICTS = ("better", "worse", "within noise")
 _NO_GAIN = "the loss is lower, but that gets no verdict, because the answers show no gain"
 _FORM_METRICS = ("finished", "parses")
 """These can't make a model better, since an empty answer finishes, and an empty object parses."""
@@ -430,63 +429,3 @@ def _add_verdicts(results: Sequence[TaskResult], *, untested: Collection[str]) -
 def name_test(result: TaskResult) -> tuple[str, str]:
     """Returns the task and metric that a result tests. Perplexity is only the loss on another scale."""
     return result.task, _SAME_TEST.get(result.metric, result.metric)
-
-
-def build_results_table(results: Sequence[TaskResult]) -> list[list[str]]:
-    """Returns the cells of a table with a row for each task and metric. The first row has the headings."""
-    names = list(results[0].scores)
-    is_comparison = all(result.difference for result in results)
-    if is_comparison and len(names) == 1:
-        names.insert(0, "chance")
-    last = ["difference", "95% interval", "verdict"] if is_comparison else ["95% interval", "chance"]
-    rows = [["task", "metric", "rows", *names, *last]]
-    for result in results:
-        scores = [format_metric(result.metric, score.value) for score in result.scores.values()]
-        if result.chance and len(scores) < len(names):
-            scores.insert(0, format_metric(result.metric, result.chance))
-        if result.difference:
-            change = result.difference
-            p_value = "p < 0.001" if change.p_value < 0.001 else f"p = {change.p_value:.2g}"
-            last_cells = [
-                format_metric(result.metric, change.value, sign="+"),
-                _format_interval(result.metric, change, sign="+"),
-                f"{result.verdict} ({p_value})" if result.verdict in _TESTED_VERDICTS else result.verdict,
-            ]
-        else:
-            (score,) = result.scores.values()
-            chance = "" if result.chance is None else format_metric(result.metric, result.chance)
-            last_cells = [_format_interval(result.metric, score), chance]
-        rows.append([result.task, result.metric, f"{result.rows:,}", *scores, *last_cells])
-    return rows
-
-
-def _format_interval(metric: str, estimate: Estimate, *, sign: str = "") -> str:
-    return f"{format_metric(metric, estimate.low, sign=sign)} to {format_metric(metric, estimate.high, sign=sign)}"
-
-
-def format_metric(metric: str, value: float, *, sign: str = "") -> str:
-    """Formats a metric's value. Pass `sign="+"` to prefix positive values with a plus sign."""
-    if metric in METRICS and METRICS[metric].is_share:
-        return f"{value:{sign}.1%}"
-    return f"{value:{sign}.4g}"
-
-
-def format_results(results: Sequence[TaskResult], unused: Unused) -> str:
-    """Formats the table for a terminal, with notes on incomplete and unused rows."""
-    return "\n".join([*align_columns(build_results_table(results)), *format_notes(results, unused)])
-
-
-def format_notes(results: Sequence[TaskResult], unused: Unused) -> list[str]:
-    """Returns notes on incomplete rows, unused rows and missing verdicts."""
-    lines = []
-    for task, notes in {result.task: result.notes for result in results}.items():
-        for model, counts in notes.items():
-            listed_below = {rows.kind for rows in unused.get(task, {}).get(model, ())}
-            if texts := [f"{count} {note}" for note, count in counts.items() if note not in listed_below]:
-                lines.append(f"{task}, {model}: {join_names(texts)}")
-    for task, models in unused.items():
-        lines += [f"{task}, {model}: {rows}" for model, groups in models.items() for rows in groups]
-    for task, count in {result.task: result.trained for result in results if result.trained}.items():
-        lines.append(f"{task}: left out {format_count(count, 'row')} that one of the models was trained on")
-    remarks = (f"{name_dataset(result.task)}: {remark}" for result in results for remark in result.remarks)
-    return [*lines, *dict.fromkeys(remarks), *explain_verdicts(results)]

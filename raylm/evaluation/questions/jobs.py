@@ -125,6 +125,12 @@ class Job:
         ]
         return compute_key([make_path_absolute(path) for path in paths])
 
+    @property
+    def location(self) -> str:
+        """Where its rows come from, for people to read. It has no URL's secrets, and is empty for an lm-eval task."""
+        paths = [format_path(make_path_absolute(file.path)) for file in self.files]
+        return f"{paths[0]} and {len(paths) - 1:,} more" if len(paths) > 1 else "".join(paths)
+
     def count_longest_reference(self) -> int:
         """Returns the length in bytes of a generative job's longest reference, with any thinking."""
         return max(len(text.encode()) for row in self.rows for text in (row.choices[0], *row.other_references))

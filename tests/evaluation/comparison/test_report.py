@@ -6,7 +6,8 @@ from typing import Any
 import pytest
 
 from raylm.errors import DataError
-from raylm.evaluation.comparison.report import find_unused, format_results, summarize_results
+from raylm.evaluation.comparison.report import find_unused, summarize_results
+from raylm.evaluation.comparison.table import format_results
 from raylm.evaluation.results import read_results
 
 Line = dict[str, Any]

@@ -117,11 +117,11 @@ def test_a_page_counts_the_mistakes_that_it_has_no_room_for_and_escapes_the_rest
 
 
 def test_the_terminal_shows_the_worst_labels_and_only_mistakes() -> None:
-    right = [matched(100, label=label, expected=label, answer=label) for label in "abcdefg"]
-    new = number(*right, matched(0, label="g", expected="g", answer="a"))
+    right = [matched(100, kind="labels", label=label, expected=label, answer=label) for label in "abcdefg"]
+    new = number(*right, matched(0, kind="labels", label="g", expected="g", answer="a"))
     assert "\n".join(format_answers({"task": collect(["exact_match"], new=new)})) == (
         """
-task: accuracy by label, worst first
+task: recall by label, worst first
 label  rows  new     most common mistakes
 g      2     50.0%   a (1)
 a      1     100.0%
@@ -139,6 +139,15 @@ new       wrong  a
     )
 
 
+def test_the_terminal_shows_the_part_of_a_long_question_that_differs() -> None:
+    rules = "Sort this ticket into one of our queues.\n" * 5
+    questions = [f"{rules}{text}\nAnswer with the queue's name only." for text in ("Late parcel", "Lost card")]
+    new = number(*[matched(0, question=question) for question in (*questions, "Why?")])
+    lines = format_answers({"task": collect(["exact_match"], new=new)})
+    shown = [line.split(maxsplit=1)[1] for line in lines if line.startswith("question")]
+    assert shown == ["…Late parcel…", "…Lost card…", "Why?"]
+
+
 @pytest.mark.parametrize(("trained_ids", "num_rows"), [([0, 1], 3), ([0, 1, 2, 3, 4], 5)])
 def test_the_counts_add_up_to_the_tables(tmp_path: Path, trained_ids: list[int], num_rows: int) -> None:
     new = number(*[matched(100, label="a")] * 4, *[matched(0, label="a")] * 2)
@@ -151,5 +160,5 @@ def test_the_counts_add_up_to_the_tables(tmp_path: Path, trained_ids: list[int],
     (part,) = answers.breakdown.parts
     assert (result.results[0].rows, answers.num_rows, part.num_rows, answers.num_wrong) == (*[num_rows] * 3, 1)
     assert part.accuracy["new"] == pytest.approx(result.results[0].scores["new"].value)
-    assert "task: accuracy by label" in str(result)
+    assert "task: recall by label" in str(result)
     assert Page(Path(result.report).read_text()).rows()["a"][0] == str(num_rows)

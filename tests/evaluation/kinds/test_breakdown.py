@@ -57,7 +57,10 @@ def test_json_fields_can_be_wrong_missing_or_invented() -> None:
         ["when.day", "3", "0.0%", "33.3%", "wrong value (1), cut off (1)"],
         ["when.hour", "3", "0.0%", "66.7%", "cut off (1)"],
     ]
-    assert breakdown.notes == ["valid JSON without a code fence: old 0.0%, new 60.0%", "fields that no reference has: \\ud83d (1)"]
+    assert breakdown.notes == [
+        "valid JSON without a code fence: old 0.0%, new 60.0%",
+        "fields that no reference has: \\ud83d (1)",
+    ]
 
 
 def test_references_without_fields_count_too() -> None:

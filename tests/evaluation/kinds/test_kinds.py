@@ -154,16 +154,21 @@ def test_a_wrapping_hides_no_loss_of_content(evaluate: Any, wrap: Any) -> None:
         (lambda number: write_order(number, item={"size": -1}), "better"),
         (lambda number: write_order(0), "may be guessing"),
         (lambda number: write_order(random.Random(number).randrange(100, 999)), "may be guessing"),
-        (lambda number: json.dumps({"number": number}), "within noise"),
-        (lambda number: '""""llll', "within noise"),
+        (lambda number: json.dumps({"number": number}), "may be guessing"),
+        (lambda number: '""""llll', "may be guessing"),
     ],
 )
 def test_objects_are_only_better_if_a_field_is(evaluate: Any, new: Model, verdict: str) -> None:
     result = evaluate(write_order, chatter, new)
     assert result.verdict == verdict
+    assert [each.verdict for each in result.results if each.metric == "loss"] == [verdict]
+
+
+def test_a_lower_loss_is_no_gain_if_the_answers_show_none(evaluate: Any) -> None:
+    result = evaluate(write_order, write_order, write_order)
     (loss,) = [each for each in result.results if each.metric == "loss"]
-    assert loss.difference.high < 0
-    assert loss.verdict == ("" if verdict == "within noise" else verdict)
+    assert (loss.difference.high < 0, loss.verdict) == (True, "")
+    assert (result.verdict, result.check.outcome) == ("within noise", "passes")
 
 
 def test_labels_get_their_precision(evaluate: Any) -> None:
@@ -214,7 +219,9 @@ def test_a_prompts_references_are_scored_together(evaluate: Any) -> None:
     assert len({row.question for row in result.answers["test-answers"].rows}) == result.results[0].rows == 12
 
 
-@pytest.mark.parametrize("text", ["Да, конечно", "这是正面的。", "はい、そうです", "नमस्ते दुनिया", "สวัสดีครับ", "نعم", "👍", "a"])
+@pytest.mark.parametrize(
+    "text", ["Да, конечно", "这是正面的。", "はい、そうです", "नमस्ते दुनिया", "สวัสดีครับ", "نعم", "👍", "a"]
+)
 def test_identical_answers_get_full_marks_in_any_script(text: str) -> None:
     assert [compute(text, [text]) for compute in TEXT_METRICS.values()] == [100] * 3
     assert all(compute("так 不 no", [text]) < 20 for compute in TEXT_METRICS.values())

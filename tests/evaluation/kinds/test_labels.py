@@ -75,7 +75,10 @@ def test_a_random_guesser_rarely_passes() -> None:
     num_passed = 0
     for _ in range(300):
         pairs = rng.choice(list("abcd"), (40, 3), p=[0.4, 0.3, 0.2, 0.1])
-        lines = [{"id": row, "kind": "labels", "label": label, "named_labels": guesses} for row, (label, *guesses) in enumerate(pairs)]
+        lines = [
+            {"id": row, "kind": "labels", "label": label, "named_labels": guesses}
+            for row, (label, *guesses) in enumerate(pairs)
+        ]
         num_passed += not may_be_guessing(lines)
     assert num_passed <= 12
 

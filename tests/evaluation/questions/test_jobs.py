@@ -21,7 +21,8 @@ from raylm.data.tokenization.raw_tables import build_raw_table
 from raylm.data.tokenization.row_tokenizer import RowTokenizer
 from raylm.data.tokenization.source import TokenizerSource
 from raylm.errors import DataError
-from raylm.evaluation.comparison.report import build_results_table, summarize_results
+from raylm.evaluation.comparison.report import summarize_results
+from raylm.evaluation.comparison.table import build_results_table
 from raylm.evaluation.measuring.candidates import inspect_model, locate_models
 from raylm.evaluation.measuring.generative import grade_answer
 from raylm.evaluation.questions.jobs import read_dataset_jobs
@@ -68,7 +69,10 @@ def run(tiny_model_dir: Path, tmp_path: Path) -> str:
 
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_the_trained_text_gets_a_perfect_score(tiny_model_dir: Path, tmp_path: Path, layout: str) -> None:
-    rows = [json.loads(layout.replace("ANSWER", json.dumps(answer))) for answer in ANSWERS]
+    rows = [
+        json.loads(layout.replace("ANSWER", json.dumps(answer)).replace("who?", f"who {number}?"))
+        for number, answer in enumerate(ANSWERS)
+    ]
     data = write_rows(tmp_path / "test.jsonl", rows)
     (job,) = read_dataset_jobs(EvaluateConfig(model="m", data=data, metrics="chrf"))
     source = TokenizerSource(str(tiny_model_dir), "tiny")
