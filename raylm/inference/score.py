@@ -134,7 +134,7 @@ def _check_columns(files: Sequence[SourceFile], role_map: Mapping[str, str]) -> 
 
 def _score_all(config: ScoreConfig, use: "ModelUse", files: Sequence[SourceFile], result_log: ResultLog) -> None:
     config = config.replace({"template": make_yaml_absolute(config.template)})
-    needs_ray = uses_cluster(config.cluster_address) or needs_actors(config)
+    needs_ray = uses_cluster(config.cluster_address) or needs_actors(config) or config.num_cpus is not None
     uses_ray_data = needs_ray or count_first_rows(files, config.max_rows) > MAX_LOCAL_ROWS
     score_batches = _score_on_ray_data if uses_ray_data else _score_in_driver
     with (

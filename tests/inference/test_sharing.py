@@ -102,9 +102,9 @@ def test_one_process_answers_as_each_model_in_turn(tmp_path: Path) -> None:
         with pytest.raises(ModelError, match="its engine died") as raised:
             generate(engine)
     assert not process.is_running()
-    log = next(Path(word.rstrip(".")) for word in raised.value.remedy.split() if "raylm-vllm-" in word)
+    log = Path(raised.value.problem.partition("(see ")[2].rstrip(")."))
     assert "vllm" in log.read_text().lower()
-    log.unlink()
+    shutil.rmtree(log.parent)
 
 
 @pytest.mark.slow

@@ -18,7 +18,6 @@ import numpy as np
 from raylm.errors import ConfigError, join_names
 from raylm.evaluation.comparison.item_scores import ItemScore, compute_item_score
 from raylm.evaluation.kinds.detection import find_most_common_answer
-from raylm.evaluation.kinds.text import TextMetric
 from raylm.evaluation.results import RowResult
 
 Z = 1.959964
@@ -43,7 +42,7 @@ class Metric:
         high: The largest possible value.
     """
 
-    value: _Accuracy | TextMetric | Literal["nats", "reward", "item_counts"]
+    value: Literal[_Accuracy, "chrf", "bleu", "rouge_l", "nats", "reward", "item_counts"]
     size: Literal["tokens", "bytes"] | None = None
     item_score: ItemScore | None = None
     exp: bool = False

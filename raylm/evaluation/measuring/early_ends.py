@@ -22,9 +22,9 @@ _SPARE_BYTES = 8
 
 def shorten_requests(job: Job, requests: Mapping[int, Request]) -> dict[int, Request]:
     """Returns the requests for the first pass."""
-    if not (job.task and job.task.max_tokens and job.has_short_answers):
+    if not job.has_short_answers:
         return dict(requests)
-    limit = {"max_tokens": job.task.max_tokens // _BYTES_PER_TOKEN}
+    limit = {"max_tokens": _get_first_limit(job)}
     return {row: replace(request, sampling=request.sampling.replace(limit)) for row, request in requests.items()}
 
 
@@ -37,6 +37,17 @@ def select_undecided(
     # Another row's label lowers the precision. JSON is recognized by its start instead.
     longest = 0 if job.kind in (Objects, Lists) else job.count_longest_reference()
     return {row.id: requests[row.id] for row in job.rows if _is_undecided(row, results[row.id], longest)}
+
+
+def was_ended_early(job: Job, completion: Completion) -> bool:
+    """Returns whether a completion that was cut off only had the first pass's limit."""
+    return completion.completion_tokens == _get_first_limit(job)
+
+
+def _get_first_limit(job: Job) -> int | None:
+    if job.task and job.task.max_tokens and job.has_short_answers:
+        return job.task.max_tokens // _BYTES_PER_TOKEN
+    return None
 
 
 def _is_undecided(question: Question, result: Completion | Refusal, longest: int) -> bool:

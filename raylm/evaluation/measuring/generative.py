@@ -24,8 +24,9 @@ from raylm.engines.vllm_engine import load_engine_tokenizer
 from raylm.errors import ConfigError, DataError
 from raylm.evaluation.comparison.truncation import FAILED_REWARD, TRUNCATED, is_unfinished
 from raylm.evaluation.kinds.answers import may_become, normalize_answer
-from raylm.evaluation.kinds.base import Kind
+from raylm.evaluation.kinds.base import Kind, is_cut_off
 from raylm.evaluation.kinds.text import TEXT_METRICS, compute_chrf
+from raylm.evaluation.measuring.early_ends import was_ended_early
 from raylm.evaluation.measuring.stopping import cut_at_stop_string, may_restate
 from raylm.evaluation.questions.jobs import Job
 from raylm.evaluation.questions.tasks import Question, build_messages, format_content
@@ -39,6 +40,7 @@ if TYPE_CHECKING:
     from raylm.rollouts.rewards import CombinedScore
 
 _NO_ANSWER = "without an answer"
+_TOO_LONG = "too long to be right"
 _STOPPED = "ended by a stop string"
 
 
@@ -105,7 +107,13 @@ def grade_job(
             answer = completion.parsed.answer if task.rewards else str(line["answer"] or "")
             _grade_by_kind(line, kind, question, answer)
         if is_counted(line):
-            notes = {TRUNCATED: completion.finish_reason == "length", _STOPPED: question.id in stopped}
+            is_cut = completion.finish_reason == "length"
+            is_ended_early = is_cut and was_ended_early(job, completion) and not is_cut_off(line)
+            notes = {
+                TRUNCATED: is_cut and not is_ended_early,
+                _TOO_LONG: is_ended_early,
+                _STOPPED: question.id in stopped,
+            }
             line["notes"] = [*line.get("notes", ()), *(note for note, applies in notes.items() if applies)]
             line["text"] = completion.parsed.text
         lines.append(line)

@@ -22,7 +22,7 @@ def join_references(
     for question in questions:
         groups[question.group if question.reference else question.id].append(question)
     joined = []
-    numbers = {}
+    numbers: dict[int, int] = {}
     for group in groups.values():
         references = dict.fromkeys(question.reference for question in group)
         for question in group if keeps_rows else group[:1]:

@@ -5,6 +5,7 @@ Each call has a socket of its own, so calls from several threads run at once, an
 """
 
 import os
+import shutil
 import signal
 import socket
 import subprocess
@@ -36,11 +37,12 @@ class VllmProcess:
         self._model = config.model
         self._keeps_log = False
         self._control, theirs = socket.socketpair()
-        variables = {**os.environ, **environment, "PYTHONPATH": os.pathsep.join([*sys.path, os.getcwd()])}
-        with theirs, tempfile.NamedTemporaryFile(prefix="raylm-vllm-", suffix=".log", delete=False) as log:
-            self._log = Path(log.name)
+        self._log = Path(tempfile.mkdtemp(prefix="raylm-vllm-"), "engine.log")
+        search_path = os.pathsep.join(map(str, sys.path))
+        variables = {**os.environ, **environment, "PYTHONPATH": search_path, "TMPDIR": str(self._log.parent)}
+        with theirs, self._log.open("wb") as log:
             self._process = subprocess.Popen(
-                [sys.executable, "-P", "-m", __name__, str(theirs.fileno())],
+                [sys.executable, "-P", "-m", __name__, str(theirs.fileno()), str(self._log.parent)],
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
@@ -74,7 +76,7 @@ class VllmProcess:
             os.killpg(self._process.pid, signal.SIGKILL)
         self._process.wait()
         if not self._keeps_log:
-            self._log.unlink(missing_ok=True)
+            shutil.rmtree(self._log.parent, ignore_errors=True)
 
     def _call(self, method: _Method, argument: object) -> Generator[Any, None, None]:
         """Yields the results of one of `_Host`'s methods, or raises its error."""
@@ -99,8 +101,8 @@ class VllmProcess:
             yield
         except (EOFError, OSError):
             self._keeps_log = self._control.fileno() >= 0  # unless `close` has ended it
-            remedy = f"It may have run out of memory: see {self._log}. Run the same command again to continue."
-            raise ModelError(self._model, "its engine died.", remedy) from None
+            remedy = "It may have run out of memory. Run the same command again to continue."
+            raise ModelError(self._model, f"its engine died (see {self._log}).", remedy) from None
 
 
 class _Host:
@@ -132,15 +134,16 @@ class _Host:
             yield from getattr(self._backend, method)(argument)
 
 
-def _serve(control: socket.socket) -> None:
+def _serve(control: socket.socket, scratch: str) -> None:
     """Answers calls until the parent closes the socket or dies. Then ends this process and vLLM's workers."""
     host = _Host()
     try:
         while descriptors := socket.recv_fds(control, 1, 1)[1]:
             threading.Thread(target=host.answer, args=[Connection(descriptors[0])], daemon=True).start()
+        shutil.rmtree(scratch, ignore_errors=True)
     finally:
         os.killpg(0, signal.SIGKILL)
 
 
 if __name__ == "__main__":
-    _serve(socket.socket(fileno=int(sys.argv[1])))
+    _serve(socket.socket(fileno=int(sys.argv[1])), sys.argv[2])

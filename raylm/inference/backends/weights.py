@@ -37,8 +37,7 @@ logger = logging.getLogger(__name__)
 
 def prepare_device(config: InferenceConfig | ScoreConfig) -> torch.device:
     """Returns the CPU or the first free GPU. Raises ClusterError if `use_gpu` is set but no GPU is usable."""
-    threads = min(torch.get_num_threads(), count_cores())  # PyTorch ignores a container's quota
-    torch.set_num_threads(config.num_cpus or threads)
+    torch.set_num_threads(min(torch.get_num_threads(), count_cores()))  # PyTorch ignores a container's quota
     if config.use_gpu is True:
         check_gpu(config.model, "To run on the CPU, set use_gpu=false.")
     if not (config.use_gpu and has_usable_gpu()):

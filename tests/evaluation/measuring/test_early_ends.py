@@ -51,6 +51,7 @@ def test_scores_are_those_of_the_full_limit(
     for _ in range(2):  # the second time from the cache
         rows = raylm.evaluate(new, against=tiny_model_dir, **settings).rows_dataframe
         assert rows.exact_match.tolist() == [False, True, True, True, False] * 2
+        assert rows.notes.tolist()[::5] == [["too long to be right"], ["truncated"]]
     assert [limits[False, question] for question in ANSWERS] == [[24], [24, 72], [24, 72], [24, 72], [24]]
     raylm.evaluate(tiny_model_dir, against=new, **settings)  # the full answers serve both roles
     assert [limits[True, question] for question in ANSWERS] == [[72]] * 5
