@@ -48,12 +48,14 @@ class RowResult(TypedDict, total=False):
     exact_match: bool
     parses: bool
     item_counts: ItemCounts
+    right_fields: int
+    fields: int  # of the reference
     finished: bool
     wins: bool
     chrf: float
     bleu: float
     rouge_l: float
-    best_scores: dict[str, float]  # of those three, if the answer went on like its reference
+    best_scores: dict[str, float]  # if the answer went on like its reference
     reward: float
     rewards: dict[str, float]  # unweighted, by source, if there are several
     follows_order: bool  # the judge chose the same position in both orders

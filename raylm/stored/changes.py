@@ -53,6 +53,8 @@ CHANGES: list[Change] = [
     Widened("evaluation row", "rouge_l"),
     Widened("evaluation row", "parses"),
     Widened("evaluation row", "item_counts"),
+    Widened("evaluation row", "right_fields"),
+    Widened("evaluation row", "fields"),
     Widened("evaluation row", "common_reference"),
     Widened("evaluation report", "answers.*.breakdown.kind"),
     Added("evaluation report", "answers.*.breakdown.num_reordered", was=0),

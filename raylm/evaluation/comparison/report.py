@@ -52,7 +52,6 @@ _FORM_METRICS = ("finished", "parses")
 """These can't make a model better, since an empty answer finishes, and an empty object parses."""
 _TRADED_METRICS = ("precision", "recall")
 """One can be bought with the other, so they only get a verdict if the user asks for them."""
-_SAME_TEST = {"perplexity": "loss", "field_accuracy": "recall"}
 _BY_POSITION = "the judge chose by position in most pairs. Use a stronger judge"
 
 
@@ -263,6 +262,7 @@ def _summarize_task(
         raise DataError(f"task {task}", "has no metric common to both results.", "Evaluate both models again.")
     all_ids = {line["id"] for lines in models.values() for line in lines}
     num_skipped = len(all_ids) - sum(all("error" not in lines[row] for lines in scored) for row in common)
+    remarks = _list_remarks(new) if ending == "as graded" else []
     results = []
     for name in names:
         metric = METRICS[name]
@@ -283,7 +283,7 @@ def _summarize_task(
             notes={model: counts for model, lines in models.items() if (counts := _count_notes(lines))},
             scores={model: estimate_metric(metric, lines) for model, lines in zip(models, compared, strict=True)},
             chance=compute_chance_accuracy(new) if metric.value in ("correct", "exact_match") else None,
-            remarks=_list_remarks(new),
+            remarks=remarks,
         )
         if len(models) > 1 or _is_reward_model(new):
             problem = _find_problem(name, old, new) if unseen else "all rows were trained on. Evaluate on other data"
@@ -374,14 +374,15 @@ def _select_metrics(old: Sequence[RowResult], new: Sequence[RowResult], names: S
     Args:
         names: Those that the user wants; a task that has none of them gets its default.
     """
-    available = [name for name, metric in METRICS.items() if metric.value in old[0] and metric.value in new[0]]
+    available = [name for name, metric in METRICS.items() if all(metric.value in line for line in (*old, *new))]
     if chosen := [name for name in names if name in available]:
         return ["reward", *chosen] if "reward" in available and "reward" not in chosen else chosen
-    kind, _ = read_kind(new)
+    kind, graded = read_kind(new)
+    defaults = kind.select_default_metrics(graded)
     if "exact_match" in available:
-        return [name for name in ("reward", *kind.default_metrics, "finished") if name in available]
+        return [name for name in ("reward", *defaults, "finished") if name in available]
     if "accuracy" in available and kind is not Labels:  # a benchmark's numbers repeat too, but they aren't classes
-        return ["accuracy", *(name for name in kind.default_metrics if name in available)]
+        return ["accuracy", *(name for name in defaults if name in available)]
     for name in ("accuracy", "reward", "win_rate"):
         if name in available:
             return [name]
@@ -428,4 +429,4 @@ def _add_verdicts(results: Sequence[TaskResult], *, untested: Collection[str]) -
 
 def name_test(result: TaskResult) -> tuple[str, str]:
     """Returns the task and metric that a result tests. Perplexity is only the loss on another scale."""
-    return result.task, _SAME_TEST.get(result.metric, result.metric)
+    return result.task, "loss" if result.metric == "perplexity" else result.metric

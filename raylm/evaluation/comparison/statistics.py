@@ -42,8 +42,8 @@ class Metric:
         high: The largest possible value.
     """
 
-    value: Literal[_Accuracy, "chrf", "bleu", "rouge_l", "nats", "reward", "item_counts"]
-    size: Literal["tokens", "bytes"] | None = None
+    value: Literal[_Accuracy, "chrf", "bleu", "rouge_l", "nats", "reward", "item_counts", "right_fields"]
+    size: Literal["tokens", "bytes", "fields"] | None = None
     item_score: ItemScore | None = None
     exp: bool = False
     low: float = 0.0
@@ -57,7 +57,7 @@ class Metric:
     @property
     def is_share(self) -> bool:
         """Whether it's shown as a percentage."""
-        return self.is_accuracy or self.item_score is not None
+        return self.is_accuracy or self.high == 1
 
     @property
     def higher_is_better(self) -> bool:
@@ -77,7 +77,7 @@ METRICS = {
     "recall": Metric(value="item_counts", item_score="recall", high=1.0),
     "f1": Metric(value="item_counts", item_score="f1", high=1.0),
     "parses": Metric(value="parses"),
-    "field_accuracy": Metric(value="item_counts", item_score="recall", high=1.0),
+    "field_accuracy": Metric(value="right_fields", size="fields", high=1.0),
     "chrf": Metric(value="chrf", high=100.0),
     "bleu": Metric(value="bleu", high=100.0),
     "rouge_l": Metric(value="rouge_l", high=100.0),
@@ -247,7 +247,7 @@ def _compute_ratio(metric: Metric, lines: Sequence[RowResult]) -> tuple[float, n
         return compute_item_score(metric.item_score, lines)
     values = _sum_groups(lines, _list_values(metric, lines))
     sizes = _sum_groups(lines, [line[metric.size] if metric.size else 1 for line in lines])
-    ratio = float(values.sum() / sizes.sum())
+    ratio = float(values.sum() / max(1, sizes.sum()))
     left_out = (values.sum() - values) / np.maximum(1, sizes.sum() - sizes)
     return (math.exp(ratio), np.exp(left_out)) if metric.exp else (ratio, left_out)
 

@@ -7,11 +7,15 @@ from collections.abc import Hashable, Iterable
 from contextlib import suppress
 from decimal import MAX_EMAX, MAX_PREC, MIN_EMIN, Context, Decimal, InvalidOperation
 
+import regex
+
 _MIN_SHARING_RATIO = 0.25
 """In 40 rows from 77 classes, only about 40% share their label with another row."""
 _EXACT = Context(prec=MAX_PREC, Emin=MIN_EMIN, Emax=MAX_EMAX)
-_FENCE = re.compile(r"\s*```[^\S\n]*\w*(?P<body>.*?)(?P<end>```[^\S\n]*(?:\n|\Z)|\Z)", re.S)
+_FENCE = re.compile(r"```[^\S\n]*\w*(?P<body>.*?)(?P<end>```[^\S\n]*(?:\n|\Z)|\Z)", re.S)
 _BRACKETS = ("{", "[")
+_UNSPACED = regex.compile(r"(?=[\p{Han}\p{Hiragana}\p{Katakana}\p{Thai}\p{Lao}\p{Khmer}\p{Myanmar}\p{Tibetan}])\X")
+_WORD = regex.compile(r"[\p{L}\p{M}\p{N}]+")
 
 
 def normalize_answer(answer: str) -> object:
@@ -29,8 +33,26 @@ def normalize_answer(answer: str) -> object:
 
 def remove_fence(answer: str) -> str:
     """Returns the content of the code fence that an answer opens with, or else the whole answer."""
-    fence = _FENCE.match(answer)
+    fence = _FENCE.match(answer.lstrip())
     return (fence["body"] if fence else answer).strip()
+
+
+def skip_lead_in(answer: str) -> str:
+    """Returns an answer from its code fence on, unless it has none or several, or starts with JSON."""
+    if answer.count("```") != 2 or answer.lstrip().startswith(_BRACKETS):
+        return answer
+    return answer[answer.index("```") :]
+
+
+def split_words(text: str) -> list[str]:
+    """Splits ASCII text as rouge_score does, but keeps the other scripts, which it would drop."""
+    words: list[str] = _WORD.findall(add_spaces(text.lower()))
+    return words or list("".join(text.split()))
+
+
+def add_spaces(text: str) -> str:
+    """Puts spaces around the characters of scripts that have none between their words."""
+    return str(_UNSPACED.sub(r" \g<0> ", text))
 
 
 def identify_value(value: object) -> str:
@@ -42,10 +64,10 @@ def may_become(start: str, expected: str) -> bool:
     """Returns whether an answer that starts like this could still equal the expected one."""
     start = start.strip()
     if remove_fence(expected).startswith(_BRACKETS):  # keys may come in any order
-        fence = _FENCE.match(start)
+        fence = None if start.startswith(_BRACKETS) else _FENCE.search(start)
         if fence and fence["end"]:
             return False
-        body = remove_fence(start).strip("`")
+        body = (fence["body"] if fence else start).strip().strip("`")
         if not body or body.startswith(_BRACKETS):
             return _may_be_json(body.strip())
     return re.sub(r"[\s,]", "", expected.lower()).startswith(re.sub(r"[\s,]", "", start.lower()))

@@ -1,7 +1,7 @@
 """What all kinds of references have in common."""
 
 from collections import Counter
-from collections.abc import Hashable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from typing import ClassVar
 
 from raylm.evaluation.kinds.answers import identify_value, normalize_answer, often_repeat
@@ -29,6 +29,10 @@ class Kind:
     def __init__(self, references: Iterable[str]) -> None:
         """Prepares to grade answers against any of these references."""
 
+    def extract(self, answer: str) -> str:
+        """Returns the part of a model's text that's its answer."""
+        return answer
+
     def recognizes(self, answer: str) -> bool:
         """Returns whether an answer has this kind's form. A reward or a judge may be looking for another."""
         raise NotImplementedError
@@ -42,9 +46,9 @@ class Kind:
         return {"kind": self.name}
 
     @classmethod
-    def list_items(cls, text: str) -> Items:
-        """Returns the parts of a reference or an answer, by which to tell whether two have anything in common."""
-        raise NotImplementedError
+    def select_default_metrics(cls, lines: Sequence[RowResult]) -> Sequence[str]:
+        """Returns those of `default_metrics` that are worth showing for these rows."""
+        return cls.default_metrics
 
     @classmethod
     def find_most_common(cls, lines: Sequence[RowResult]) -> tuple[str, float] | None:
@@ -58,23 +62,12 @@ class Kind:
     @classmethod
     def may_be_guessing(cls, lines: Sequence[RowResult]) -> bool:
         """Returns whether a model's answers don't depend on the question. `lines` has one row from each group."""
-        references = [cls.list_items(str(line["expected"])) for line in lines]
-        answers = [str(line["answer"] or "") for line in lines]
-        if len(set(map(frozenset, references))) < 2 or not cls._can_expect_matches(lines, references):
-            return False
-        return fits_shuffled_references(references, [cls.list_items(answer) for answer in answers])
+        raise NotImplementedError
 
     @classmethod
     def build_breakdown(cls, models: ModelLines) -> Breakdown | None:
         """Returns the accuracy for each part of the references, if they have parts."""
         return None
-
-    @classmethod
-    def _can_expect_matches(cls, lines: Sequence[RowResult], references: Sequence[Items]) -> bool:
-        """Good answers may share nothing with references that are free text, so that alone isn't guessing."""
-        counts = Counter(item for items in references for item in set(items))
-        num_sharing = sum(any(1 < counts[item] < len(references) for item in items) for items in references)
-        return num_sharing > len(references) / 2 or has_usual_answer(lines)
 
 
 def is_same_answer(first: str, second: str) -> bool:
@@ -91,10 +84,11 @@ def find_common_reference(rows: Sequence[tuple[Hashable, str]]) -> str | None:
     return rows[keys.index(key)][1]
 
 
-def has_usual_answer(lines: Sequence[RowResult]) -> bool:
-    """Returns whether a model gives the same answer to most rows."""
-    counts = Counter(identify_value(normalize_answer(str(line["answer"] or ""))) for line in lines)
-    return max(counts.values()) > len(lines) / 2
+def has_no_match(lines: Sequence[RowResult], list_items: Callable[[str], Items]) -> bool:
+    """Returns whether references differ in their items, and answers share no more with their own than with others."""
+    references = [list_items(str(line["expected"])) for line in lines]
+    answers = [list_items(str(line["answer"] or "")) for line in lines]
+    return len(set(map(frozenset, references))) > 1 and fits_shuffled_references(references, answers)
 
 
 def count_items(expected: Counter[str], answered: Counter[str]) -> tuple[int, int, int]:

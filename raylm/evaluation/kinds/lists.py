@@ -8,40 +8,33 @@ from raylm.data.problems import as_utf8
 from raylm.evaluation.kinds.answers import identify_value, normalize_answer, remove_fence
 from raylm.evaluation.kinds.base import (
     ITEM_METRICS,
-    Kind,
     ModelLines,
     Outcomes,
-    count_items,
     is_cut_off,
     is_right,
     list_parts,
     shorten_name,
 )
+from raylm.evaluation.kinds.structures import Structures
 from raylm.evaluation.results import RowResult
 from raylm.reports.answers import Breakdown
 
 
-class Lists(Kind):
-    """Exact match respects the order. Precision, recall and F1 ignore it, and count all rows' items, with repeats."""
+class Lists(Structures):
+    """Exact match respects the order. Precision, recall and F1 ignore it."""
 
     name = "lists"
     default_metrics = ("exact_match", *ITEM_METRICS)
     own_metrics = ("parses", *ITEM_METRICS)
 
+    @staticmethod
+    def read_items(text: str) -> Counter[str]:
+        """See `Structures.read_items`."""
+        return _read_items(text)
+
     def recognizes(self, answer: str) -> bool:
         """See `Kind.recognizes`."""
         return isinstance(normalize_answer(answer), list)
-
-    def grade(self, reference: str, answer: str) -> RowResult:
-        """See `Kind.grade`. Anything but a list has no items."""
-        counts = count_items(_read_items(reference), _read_items(answer))
-        parses = self.recognizes(answer) or self.matches(reference, answer)
-        return {"kind": self.name, "parses": parses, "item_counts": {"": counts}}
-
-    @classmethod
-    def list_items(cls, text: str) -> list[str]:
-        """See `Kind.list_items`. Knowing when to answer with an empty list isn't guessing."""
-        return list(_read_items(text)) or [""]
 
     @classmethod
     def build_breakdown(cls, models: ModelLines) -> Breakdown | None:

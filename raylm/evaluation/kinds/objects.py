@@ -5,7 +5,8 @@ from collections.abc import Mapping, Sequence
 
 from raylm.data.problems import as_utf8
 from raylm.evaluation.kinds.answers import identify_value, normalize_answer
-from raylm.evaluation.kinds.base import ITEM_METRICS, Kind, ModelLines, Outcomes, count_items, is_cut_off, list_parts
+from raylm.evaluation.kinds.base import ITEM_METRICS, ModelLines, Outcomes, is_cut_off, list_parts
+from raylm.evaluation.kinds.structures import Structures
 from raylm.evaluation.results import RowResult
 from raylm.reports.answers import Breakdown
 
@@ -13,12 +14,20 @@ _Fields = dict[str, object]
 _MAX_DEPTH = 4
 
 
-class Objects(Kind):
-    """An item is a field with its value. Nested fields are named by their path, such as `address.city`."""
+class Objects(Structures):
+    """Nested fields are named by their path, such as `address.city`."""
 
     name = "objects"
-    default_metrics = ("parses", "exact_match", "field_accuracy")
+    default_metrics = ("parses", "exact_match", "field_accuracy", "f1")
     own_metrics = ("parses", "field_accuracy", *ITEM_METRICS)
+
+    @staticmethod
+    def read_items(text: str) -> Counter[str]:
+        """Returns each field with its value, or with each item of its list."""
+        items: Counter[str] = Counter()
+        for name, value in (_read_fields(text) or {}).items():
+            items.update(identify_value([name, item]) for item in (value if isinstance(value, list) else [value]))
+        return items
 
     def recognizes(self, answer: str) -> bool:
         """See `Kind.recognizes`."""
@@ -30,15 +39,18 @@ class Objects(Kind):
         return super().matches(reference, answer) if expected is None else _parse_object(answer) == expected
 
     def grade(self, reference: str, answer: str) -> RowResult:
-        """See `Kind.grade`. A reference such as `none` has no fields, and an answer that equals it counts as parsed."""
-        counts = count_items(Counter(_list_fields(reference)), Counter(_list_fields(answer)))
-        parses = self.recognizes(answer) or self.matches(reference, answer)
-        return {"kind": self.name, "parses": parses, "item_counts": {"": counts}}
+        """See `Kind.grade`."""
+        expected = _read_fields(reference) or {}
+        answered = _read_fields(answer) or {}
+        num_right = sum(name in answered and answered[name] == value for name, value in expected.items())
+        return super().grade(reference, answer) | {"right_fields": num_right, "fields": len(expected)}
 
     @classmethod
-    def list_items(cls, text: str) -> list[str]:
-        """See `Kind.list_items`."""
-        return _list_fields(text) or [identify_value(normalize_answer(text))]
+    def select_default_metrics(cls, lines: Sequence[RowResult]) -> Sequence[str]:
+        """A field with a list is wrong unless all of it is right, so only F1 shows how many items were found."""
+        values = (value for line in lines for value in (_read_fields(line.get("expected")) or {}).values())
+        has_lists = any(isinstance(value, list) for value in values)
+        return [name for name in cls.default_metrics if has_lists or name != "f1"]
 
     @classmethod
     def build_breakdown(cls, models: ModelLines) -> Breakdown | None:
@@ -76,10 +88,6 @@ def _read_fields(text: str | int | None) -> _Fields | None:
     """Returns an object's values by path, or None for other text. A list is one value."""
     value = _parse_object(str(text))
     return None if value is None else _flatten(value)
-
-
-def _list_fields(text: str) -> list[str]:
-    return [identify_value(field) for field in (_read_fields(text) or {}).items()]
 
 
 def _flatten(values: Mapping[str, object], parents: tuple[str, ...] = ()) -> _Fields:

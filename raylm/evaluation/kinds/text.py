@@ -1,19 +1,16 @@
 """References that are free text, and the standard metrics for their overlap with an answer."""
 
+from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
+from types import SimpleNamespace
 from typing import Literal
 
-import regex
-
-from raylm.evaluation.kinds.answers import identify_value, normalize_answer
-from raylm.evaluation.kinds.base import Kind, has_usual_answer
-from raylm.evaluation.kinds.guessing import Items
+from raylm.evaluation.kinds.answers import add_spaces, identify_value, normalize_answer, split_words
+from raylm.evaluation.kinds.base import Kind, has_no_match
 from raylm.evaluation.results import RowResult
 
 TextMetric = Literal["chrf", "bleu", "rouge_l"]
-_UNSPACED = regex.compile(r"(?=[\p{Han}\p{Hiragana}\p{Katakana}\p{Thai}\p{Lao}\p{Khmer}\p{Myanmar}\p{Tibetan}])\X")
-"""A character of a script that has no spaces between its words."""
-_WORD = regex.compile(r"[\p{L}\p{M}\p{N}]+")
+_USUAL_SHARE = 0.25
 
 
 class Text(Kind):
@@ -30,14 +27,11 @@ class Text(Kind):
         return identify_value(normalize_answer(answer)) in self._references
 
     @classmethod
-    def list_items(cls, text: str) -> list[str]:
-        """See `Kind.list_items`."""
-        return _Words().tokenize(text)
-
-    @classmethod
-    def _can_expect_matches(cls, lines: Sequence[RowResult], references: Sequence[Items]) -> bool:
-        """Canned replies may be interchangeable, so this only suspects a model that mostly gives a single one."""
-        return has_usual_answer(lines) and cls.find_most_common(lines) is not None
+    def may_be_guessing(cls, lines: Sequence[RowResult]) -> bool:
+        """Good text may share little with its reference, so this only suspects a model that often gives one answer."""
+        counts = Counter(identify_value(normalize_answer(str(line["answer"] or ""))) for line in lines)
+        has_usual_answer = max(counts.values()) > _USUAL_SHARE * len(lines)
+        return has_usual_answer and cls.find_most_common(lines) is not None and has_no_match(lines, split_words)
 
 
 def compute_chrf(answer: str, references: Sequence[str]) -> float:
@@ -51,7 +45,7 @@ def compute_bleu(answer: str, references: Sequence[str]) -> float:
     """Returns sacrebleu's sentence-level BLEU with all references, from 0 to 100."""
     from sacrebleu import sentence_bleu
 
-    score = sentence_bleu(_add_spaces(answer), [_add_spaces(reference) for reference in references]).score
+    score = sentence_bleu(add_spaces(answer), [add_spaces(reference) for reference in references]).score
     return round(float(score), 10)  # identical texts would get a little over 100
 
 
@@ -59,7 +53,7 @@ def compute_rouge_l(answer: str, references: Sequence[str]) -> float:
     """Returns rouge_score's ROUGE-L F-measure with the closest reference, from 0 to 100."""
     from rouge_score.rouge_scorer import RougeScorer
 
-    scorer = RougeScorer(["rougeL"], tokenizer=_Words())
+    scorer = RougeScorer(["rougeL"], tokenizer=SimpleNamespace(tokenize=split_words))
     return 100 * float(scorer.score_multi(list(references), answer)["rougeL"].fmeasure)
 
 
@@ -68,15 +62,3 @@ TEXT_METRICS: dict[TextMetric, Callable[[str, Sequence[str]], float]] = {
     "bleu": compute_bleu,
     "rouge_l": compute_rouge_l,
 }
-
-
-class _Words:
-    """Splits ASCII text as rouge_score does, but keeps the other scripts, which it would drop."""
-
-    def tokenize(self, text: str) -> list[str]:
-        words: list[str] = _WORD.findall(_add_spaces(text.lower()))
-        return words or list("".join(text.split()))
-
-
-def _add_spaces(text: str) -> str:
-    return str(_UNSPACED.sub(r" \g<0> ", text))

@@ -16,6 +16,7 @@ from raylm.data.templates.resolve import AUTO, PLAIN_PRESET, find_end_tokens
 from raylm.engines.tool_parsers import find_tokenizer_folder, lacks_chat_template
 from raylm.engines.vllm_engine import load_engine_tokenizer
 from raylm.errors import ConfigError, ModelError, RaylmError
+from raylm.evaluation.kinds.structures import Structures
 from raylm.evaluation.measuring.generative import build_requests
 from raylm.evaluation.measuring.server_scorer import ServedModel, ServerScorer, locate_served_model
 from raylm.evaluation.measuring.stopping import add_stop_strings
@@ -123,7 +124,8 @@ def limit_answers(config: EvaluateConfig, job: Job, candidates: Sequence[Candida
     )
     logger.info("%s: answers get max_tokens=%d", job.name, max_tokens)
     questions = add_stop_strings(config, job, [plan.config for plan in plans])
-    is_short = not config.max_tokens and max_tokens == needed_tokens < AUTO_MAX_TOKENS
+    is_fitted = not config.max_tokens and max_tokens == needed_tokens < AUTO_MAX_TOKENS
+    is_short = is_fitted and not issubclass(job.kind, Structures)  # JSON may follow a sentence that announces it
     return replace(job, rows=questions, task=task.replace({"max_tokens": max_tokens}), has_short_answers=is_short)
 
 

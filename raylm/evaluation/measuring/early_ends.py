@@ -8,8 +8,6 @@ from collections.abc import Mapping
 from dataclasses import replace
 
 from raylm.evaluation.kinds.answers import may_become
-from raylm.evaluation.kinds.lists import Lists
-from raylm.evaluation.kinds.objects import Objects
 from raylm.evaluation.questions.jobs import Job
 from raylm.evaluation.questions.tasks import Question
 from raylm.inference.backends.protocol import Completion, Refusal, Request
@@ -34,8 +32,7 @@ def select_undecided(
     """Returns the full requests of the rows whose grade could differ from that of their first pass's result."""
     if not job.has_short_answers:
         return {}
-    # Another row's label lowers the precision. JSON is recognized by its start instead.
-    longest = 0 if job.kind in (Objects, Lists) else job.count_longest_reference()
+    longest = job.count_longest_reference()  # another row's label counts too, against the precision
     return {row.id: requests[row.id] for row in job.rows if _is_undecided(row, results[row.id], longest)}
 
 

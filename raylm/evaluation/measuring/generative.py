@@ -103,8 +103,10 @@ def grade_job(
             line = _grade_reward(task, question, completion, scores[question.id])
         else:
             line = grade_completion(task, question, completion, may_think=may_think)
-        if kind and question.reference and is_counted(line):
-            answer = completion.parsed.answer if task.rewards else str(line["answer"] or "")
+        if kind and is_counted(line):
+            if line["answer"] and not (job.is_judged or task.rewards):
+                line["answer"] = kind.extract(str(line["answer"]))
+            answer = kind.extract(completion.parsed.answer) if task.rewards else str(line["answer"] or "")
             _grade_by_kind(line, kind, question, answer)
         if is_counted(line):
             is_cut = completion.finish_reason == "length"
@@ -209,18 +211,23 @@ def _prepare_kind(job: Job, completions: Sequence[Completion]) -> Kind | None:
     kind = job.kind(question.reference for question in job.rows)
     if job.compares_answers or not (job.task.rewards or job.is_judged):
         return kind
-    num_recognized = sum(kind.recognizes(completion.parsed.answer) for completion in completions)
+    num_recognized = sum(kind.recognizes(kind.extract(completion.parsed.answer)) for completion in completions)
     return kind if num_recognized > len(completions) / 2 else None
 
 
 def _grade_by_kind(line: RowResult, kind: Kind, question: Question, answer: str) -> None:
     graded = kind.grade(question.reference, answer)
+    if not question.reference:  # it counts toward the scores, but says nothing about labels or guessing
+        graded.pop("kind")
+        graded.pop("label", None)
     line.update(graded)
     for key in ("exact_match", "correct"):
         if key in line and not question.is_correct:
             line[key] = line[key] or kind.matches(question.reference, answer)
             if key in line["unknown"]:
-                line["unknown"] += sorted(graded.keys() & {"parses", "item_counts"})
+                line["unknown"] += sorted(graded.keys() & {"parses", "item_counts", "right_fields"})
+    if "right_fields" in line.get("unknown", ()):
+        line.setdefault("best_scores", {})["right_fields"] = line["fields"]
 
 
 def _get_certain_answer(completion: Completion, *, may_think: bool) -> str:

@@ -133,7 +133,8 @@ def test_items_count_in_any_order(evaluate: Any, choose: Any, precision: float, 
 @pytest.mark.parametrize("wrap", [str, fence, "[{}]".format])
 def test_a_wrapping_hides_no_loss_of_content(evaluate: Any, wrap: Any) -> None:
     def reorder(number: int) -> str:
-        return fence(json.dumps(dict(reversed(json.loads(write_order(number)).items())), indent=1)) + "\nDone!"
+        fields = dict(reversed(json.loads(write_order(number)).items()))
+        return f"Here it is:\n{fence(json.dumps(fields, indent=1))}\nDone!"
 
     result = evaluate(lambda n: wrap(write_order(n)), reorder, lambda n: write_order(n, item={"size": -1}))
     assert read_scores(result) == {
@@ -154,14 +155,15 @@ def test_a_wrapping_hides_no_loss_of_content(evaluate: Any, wrap: Any) -> None:
         (lambda number: write_order(number, item={"size": -1}), "better"),
         (lambda number: write_order(0), "may be guessing"),
         (lambda number: write_order(random.Random(number).randrange(100, 999)), "may be guessing"),
-        (lambda number: json.dumps({"number": number}), "may be guessing"),
+        (lambda number: json.dumps({"number": number}), "within noise"),
         (lambda number: '""""llll', "may be guessing"),
     ],
 )
 def test_objects_are_only_better_if_a_field_is(evaluate: Any, new: Model, verdict: str) -> None:
     result = evaluate(write_order, chatter, new)
     assert result.verdict == verdict
-    assert [each.verdict for each in result.results if each.metric == "loss"] == [verdict]
+    (loss,) = [each for each in result.results if each.metric == "loss"]
+    assert loss.verdict == ("" if verdict == "within noise" else verdict)
 
 
 def test_a_lower_loss_is_no_gain_if_the_answers_show_none(evaluate: Any) -> None:
@@ -169,6 +171,53 @@ def test_a_lower_loss_is_no_gain_if_the_answers_show_none(evaluate: Any) -> None
     (loss,) = [each for each in result.results if each.metric == "loss"]
     assert (loss.difference.high < 0, loss.verdict) == (True, "")
     assert (result.verdict, result.check.outcome) == ("within noise", "passes")
+
+
+def rank(number: int) -> str:
+    return json.dumps(random.Random(number).sample("ABC", 3))
+
+
+def name_person(number: int) -> str:
+    return json.dumps({"type": "person", "name": f"P{number}"})
+
+
+def list_or_not(number: int) -> str:
+    return json.dumps([f"P{number}"] if number % 5 > 1 else [])
+
+
+@pytest.mark.parametrize(
+    ("references", "new"),
+    [
+        (rank, lambda _: rank(0)),
+        (name_person, lambda number: name_person(number + 100)),
+        (list_or_not, lambda number: list_or_not(random.Random(number).randrange(100, 999))),
+    ],
+)
+def test_what_all_references_share_is_no_gain(evaluate: Any, references: Model, new: Model) -> None:
+    assert evaluate(references, chatter, new).verdict == "may be guessing"
+
+
+def test_the_right_words_in_a_field_are_no_guess(evaluate: Any) -> None:
+    def reply(opening: str) -> Model:
+        return lambda number: json.dumps({"reply": f"{opening} sending it to {CITIES[number % 5]}."})
+
+    assert evaluate(reply("We are"), chatter, reply("We're"), metrics="chrf").verdict == "better"
+
+
+def test_a_list_in_a_field_counts_by_its_items(evaluate: Any) -> None:
+    def write(order: slice) -> Model:
+        return lambda number: json.dumps({"entities": list_entities(number)[order]})
+
+    scores = read_scores(evaluate(write(slice(None)), write(slice(0)), write(slice(None, None, -1))))
+    assert (scores["field_accuracy"], scores["f1"]) == ((0.5, 0.5, "within noise"), (0, 1, "better"))
+
+
+def test_a_task_scores_its_lists_despite_an_empty_answer(evaluate: Any, tmp_path: Path) -> None:
+    rows = [{"number": number, "tags": write_entities(number) if number != 3 else ""} for number in range(20)]
+    task = {"data": str(write_rows(tmp_path / "t.jsonl", rows)), "prompt": "{{ number }}", "answer": "tags"}
+    (tmp_path / "tasks.yaml").write_text(json.dumps({"tasks": {"tags": task | {"chat": True}}}))
+    result = evaluate(write_entities, chatter, write_entities, tasks=tmp_path / "tasks.yaml")
+    assert [each.metric for each in result.results if each.task == "tags"] == ["accuracy", "precision", "recall", "f1"]
 
 
 def test_labels_get_their_precision(evaluate: Any) -> None:
