@@ -1,4 +1,4 @@
-# yaml-language-server: $schema=../schemas/tasks.json
+# yaml-language-server: $schema=../../schemas/tasks.json
 # Built-in tasks for `raylm evaluate`. Prompts and choices match zero-shot lm-evaluation-harness, so that scores can
 # be compared.
 tasks:
