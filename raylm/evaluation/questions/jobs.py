@@ -211,18 +211,21 @@ def read_dataset_jobs(config: EvaluateConfig, folder: str | None = None, model: 
             continue
         # The tokenizer of the rows knows the files of all datasets.
         rows = [replace(row, file=row.file + num_files, is_pair=is_pair) for row in source_rows]
-        has_answers = any(job.name == source.metric_name + ANSWERED for job in jobs)
-        num_samples = 0 if has_answers else min(config.sample_completions, len(rows))
-        for index in (number * len(rows) // num_samples for number in range(num_samples)):
-            rows[index] = replace(rows[index], is_sampled=True)
         num_files += len(files)
+        job = Job(source.metric_name, files, rows, source_rows=source_rows)
+        has_answers = any(other.name == job.name + ANSWERED for other in jobs)
         is_asked_for = has_answers and config.metrics and not (config.rewards or config.scores_answers or config.judge)
         position = len(jobs) - 1 if is_asked_for else len(jobs)  # before the check for guessing, which wasn't
-        common = (
-            {} if has_answers or is_pair else mark_common_reference(_read_questions(answer_config, files, source_rows))
-        )
-        jobs.insert(position, Job(source.metric_name, files, rows, source_rows=source_rows, groups=common))
+        jobs.insert(position, job if has_answers else _add_samples(answer_config, job))
     return jobs
+
+
+def _add_samples(config: EvaluateConfig, job: Job) -> Job:
+    """Has a loss's job generate a few answers, and marks its most common reference, which they mustn't all repeat."""
+    sampled = {row.number for row in spread_rows(job.rows, config.sample_completions) if config.sample_completions}
+    rows = [replace(row, is_sampled=row.number in sampled) for row in job.rows]
+    questions = () if job.has_pairs else _read_questions(config, job.files, job.source_rows)
+    return replace(job, rows=rows, groups=mark_common_reference(questions))
 
 
 def check_jobs(config: EvaluateConfig, jobs: Sequence[Job]) -> None:
