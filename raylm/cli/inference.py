@@ -11,6 +11,7 @@ import raylm
 from raylm.cli.arguments import Commands, add_command, add_settings, format_override
 from raylm.cli.output import show, write_answer
 from raylm.errors import ConfigError
+from raylm.utils.display import ReadableResult
 from raylm.utils.garbage import freeze_imports
 
 
@@ -30,7 +31,7 @@ def _score(options: Namespace) -> int:
         result = raylm.score(options.config, options.overrides)
     failed = sum(result.failed.values())
     if options.json:
-        show(json.dumps(dataclasses.asdict(result)))
+        show(_format_json(result))
     else:
         show(f"{result.completions} completions in {result.rows - failed} rows scored: {result.output}")
     if failed:
@@ -53,10 +54,14 @@ def _generate(options: Namespace) -> int:
     with contextlib.redirect_stdout(sys.stderr):  # Ray prints messages about lost workers
         result = raylm.generate(config)
     if options.json:
-        show(json.dumps(dataclasses.asdict(result)))
+        show(_format_json(result))
     else:
         write_answer(f"{result}\n")
     if result.failed and not options.json:
         kinds = ", ".join(f"{count} {kind}" for kind, count in result.failed.items())
         show(f"{sum(result.failed.values())} rows failed (see the output for details): {kinds}", file=sys.stderr)
     return 3 if result.failed else 0
+
+
+def _format_json(result: ReadableResult) -> str:
+    return json.dumps({field.name: getattr(result, field.name) for field in dataclasses.fields(result) if field.repr})

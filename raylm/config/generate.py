@@ -34,8 +34,8 @@ class GenerateConfig(BatchSamplingConfig, InferenceConfig):
     """Datasets with prompts, specified like `data.train`: a path, or a list of paths and mappings with `path`,
     `format`, `columns`, `split`, …"""
     output: Location = "generations.jsonl"
-    """Output file (.jsonl or .jsonl.gz), with one object per row in input order. With only `prompts`, the default
-    is to print the completions instead."""
+    """Output file (.jsonl, .jsonl.gz, .parquet or .xlsx), with the rows in input order. With only `prompts`, the
+    default is to print the completions instead, and for a Python object, it's a file in raylm's cache."""
     role_map: dict[str, str] = {}
     """Maps role names in the data to system, user, assistant or tool."""
     turns: Literal["last", "all"] = "last"

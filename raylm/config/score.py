@@ -33,8 +33,8 @@ class ScoreConfig(ActorPlacementConfig):
     data: Sources = Field(min_length=1)
     """Datasets to score, specified like `data.train`. Output from `raylm generate` works too."""
     output: Location = "scores.jsonl"
-    """Output file (.jsonl or .jsonl.gz). Each input row gains `score`, `scores` if it has several completions, or
-    `error` if it can't be scored."""
+    """Output file (.jsonl, .jsonl.gz, .parquet or .xlsx). Each input row gains `score`, `scores` if it has several
+    completions, or `error` if it can't be scored. For a Python object, the default is a file in raylm's cache."""
     template: Annotated[str, Mark.NEWLINES] = "auto"
     """Chat template; see `data.template`."""
     chat_template_kwargs: dict[str, bool | int | float | str] = {}

@@ -79,22 +79,22 @@ def fingerprint_inference(
         settings["template file"] = template
     settings |= {key: Path(settings[key]).name for key in ("model", "adapter") if settings.get(key)}  # it may move
     inputs: dict[str, str] = {"prompts": _digest(prompts)} if prompts else {}
-    file_versions = {}
-    for file, version in zip(files, map_in_threads(fingerprint_content, files), strict=True):
-        name = format_path(file.path)
-        while name in inputs:  # slices of one file
-            name += "+"
-        inputs[name] = _digest({**file.get_row_settings(), "path": ""})
-        if version == UNKNOWN:
-            unknown.append(name)
-        else:
-            file_versions[name] = _digest(version)
+    named = _name_files(files)
+    inputs |= {name: _digest({**file.get_row_settings(), "path": ""}) for name, file in named.items()}
+    file_versions = read_file_versions(files)
+    unknown += [name for name in named if name not in file_versions]
     return {
         "settings": hide_secrets(settings),
         "input": inputs,
         "versions": file_versions,
         "unknown": hide_secrets(unknown),
     }
+
+
+def read_file_versions(files: Sequence[SourceFile]) -> dict[str, str]:
+    """Returns a fingerprint's `versions`, which leave out the files whose version is unknown."""
+    versions = zip(_name_files(files), map_in_threads(fingerprint_content, files), strict=True)
+    return {name: _digest(version) for name, version in versions if version != UNKNOWN}
 
 
 def describe_fingerprint_changes(previous: dict[str, Any], current: dict[str, Any]) -> list[str]:
@@ -119,6 +119,16 @@ def describe_fingerprint_changes(previous: dict[str, Any], current: dict[str, An
     if not changed and list(before) != list(now):
         changed.append("the input order has changed")
     return changed
+
+
+def _name_files(files: Sequence[SourceFile]) -> dict[str, SourceFile]:
+    named: dict[str, SourceFile] = {}
+    for file in files:
+        name = format_path(file.path)
+        while name in named:  # slices of one file
+            name += "+"
+        named[name] = file
+    return named
 
 
 def _drop_nulls(settings: dict[str, JsonValue]) -> dict[str, JsonValue]:

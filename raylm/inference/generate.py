@@ -41,10 +41,10 @@ from raylm.inference.batches import (
     split_into_batches,
 )
 from raylm.inference.fingerprint import fingerprint_inference
-from raylm.inference.generate_stage import PROMPTS, BatchGenerator, GeneratedBatch, GenerateStage
+from raylm.inference.generate_stage import PROMPTS, BatchGenerator, GeneratedBatch, GenerateStage, select_results
 from raylm.inference.launch import count_local_cpus, log_loading, make_actor_options, open_engine
 from raylm.inference.lengths import choose_max_tokens
-from raylm.inference.output import check_output, locate_output, read_output_dataset, read_output_rows
+from raylm.inference.output import check_output, check_output_size, locate_output, read_output_dataset, read_output_rows
 from raylm.inference.plan import (
     MAX_SMALL_REQUESTS,
     EnginePlan,
@@ -56,6 +56,7 @@ from raylm.inference.plan import (
 from raylm.inference.progress import show_rows
 from raylm.inference.reading import INHERITED_SETTINGS, check_text_files, read_like_run
 from raylm.inference.result_log import ResultLog
+from raylm.inference.tables import Frames, TableSource
 from raylm.models.files.folder import resolve_model_folder
 from raylm.models.rope import check_lengths
 from raylm.storage.filesystem import format_path, make_comparable
@@ -63,6 +64,7 @@ from raylm.utils.display import ReadableResult
 from raylm.utils.formatting import format_count
 
 if TYPE_CHECKING:
+    import pandas as pd
     import ray.data
     from ray.data import ActorPoolStrategy, Dataset
 
@@ -106,6 +108,7 @@ class GenerateResult(ReadableResult):
     tokens_per_second: float | None = None
     completions: list[str] = field(default_factory=list)
     cut_off: dict[str, int] = field(default_factory=dict)
+    _source: TableSource | None = field(default=None, repr=False, compare=False)
 
     def __str__(self) -> str:
         replies = "\n\n".join(self.completions)
@@ -115,6 +118,13 @@ class GenerateResult(ReadableResult):
         count = self.prompts - sum(self.failed.values())
         summary = f"{replies}\n\n{count} completions, {self.completion_tokens} tokens{rate}: {self.output}".lstrip()
         return "\n".join([summary, *_describe_cut_off(self)])
+
+    @property
+    def dataframe(self) -> "pd.DataFrame":
+        """The input's own columns and rows, followed by the results (docs/generate.md#tables)."""
+        if self.output is None or self._source is None:
+            raise ConfigError("output", "wasn't set, so there's no file to read.", "Use `completions`.")
+        return self._source.build_dataframe(read_output_rows(locate_output(self.output)))
 
     def to_dataset(self) -> "ray.data.Dataset":
         """Returns `output` as a lazy Dataset, in input order. Connects to Ray if necessary."""
@@ -154,6 +164,7 @@ def check_generation(config: GenerateConfig) -> CheckedGeneration:
     files = dataset.files
     _check_output_is_no_input(config, files)
     check_text_files(dataset.with_settings(max_rows=config.max_rows))
+    check_output_size(config.output, files, config.max_rows)
     dataset.log_layouts()
     check_prompt_columns(files, config.role_map, NO_REWARDS)
     located = located.use_prompt(config)
@@ -173,7 +184,7 @@ def check_generation(config: GenerateConfig) -> CheckedGeneration:
     return CheckedGeneration(config, plan, files, uses_ray_data=num_rows > max_driver_rows)
 
 
-def run_generation(config: GenerateConfig) -> GenerateResult:
+def run_generation(config: GenerateConfig, frames: Frames | None = None) -> GenerateResult:
     """Generates completions for every input row. Raises RaylmError, before loading an engine where possible."""
     logger.info("preparing to generate with %s", format_path(strip_url_secrets(config.model)))
     job = check_generation(config)
@@ -182,6 +193,13 @@ def run_generation(config: GenerateConfig) -> GenerateResult:
     if config.prompts:
         file_numbers.insert(0, PROMPTS)
     fingerprint = _fingerprint(config, job)
+    source = TableSource(
+        select_results=select_results,
+        files=files,
+        versions=fingerprint["versions"],
+        prompts=config.prompts,
+        frames=frames or {},
+    )
     with ResultLog(
         config.output, fingerprint, overwrite=config.overwrite, resume=config.resume, reuse=AnswerReader(job.config)
     ) as result_log:
@@ -193,7 +211,7 @@ def run_generation(config: GenerateConfig) -> GenerateResult:
                 if resumed:
                     logger.info("%s: continuing after %d rows", format_path(config.output), resumed)
                 rate = _generate(job, result_log)
-            result_log.finish(file_numbers)
+            result_log.finish(file_numbers, source)
     completions = [] if config.data else _read_completions(config.output)
     return GenerateResult(
         output=config.output,
@@ -205,6 +223,7 @@ def run_generation(config: GenerateConfig) -> GenerateResult:
         tokens_per_second=rate,
         completions=completions,
         cut_off=totals.cut_off,
+        _source=source,
     )
 
 

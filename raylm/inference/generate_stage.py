@@ -30,6 +30,20 @@ from raylm.storage.urls import hide_secrets
 
 PROMPTS = -1
 """A stand-in file number for `config.prompts`, which don't come from a file."""
+_RESULT_FIELDS = (
+    "completion",
+    "completions",
+    "final_answer",
+    "full_completion",
+    "finish_reason",
+    "completion_tokens",
+    "prompt_tokens",
+    "token_ids",
+    "logprobs",
+    "turns",
+    "error",
+    "error_kind",
+)
 
 
 class GeneratedBatch(ResultBatch):
@@ -276,6 +290,11 @@ def build_prompt_parser(config: GenerateConfig, file: SourceFile | None) -> Prom
         file=file,
         use=NO_REWARDS,
     )
+
+
+def select_results(line: Line) -> Line:
+    """Returns the fields of an output line that don't come from its input row."""
+    return {name: line[name] for name in _RESULT_FIELDS if name in line}
 
 
 def _format_logprob(token: TokenLogprob) -> dict[str, str | float]:

@@ -1,14 +1,19 @@
-"""Reads and atomically writes the output as JSON Lines, plain or gzipped."""
+"""Checks, reads and atomically writes the output: JSON Lines, plain or gzipped, or a table."""
 
 import gzip
 import io
+import itertools
 import json
 import tempfile
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager, nullcontext
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import IO, TYPE_CHECKING, Any
 
+from raylm.data.detection.resolve import SourceFile
+from raylm.data.files.readers import read_rows
 from raylm.errors import DataError
+from raylm.inference import excel
 from raylm.storage.filesystem import BUFFER_BYTES, format_path, get_scheme
 from raylm.storage.paths import AnyPath, move_file, parse_path, to_location
 from raylm.storage.remote_path import RemotePath
@@ -16,7 +21,10 @@ from raylm.storage.streams import open_object
 from raylm.storage.urls import hide_secrets, to_local_path
 
 if TYPE_CHECKING:
+    import pyarrow as pa
     import ray.data
+
+_TABLE_SUFFIXES = (".parquet", ".xlsx")
 
 
 def locate_output(output: str) -> AnyPath:
@@ -27,8 +35,12 @@ def locate_output(output: str) -> AnyPath:
 def check_output(output: str) -> None:
     """Raises RaylmError if the output cannot be written to this path or URI."""
     path = locate_output(output)
-    if not path.name.endswith((".jsonl", ".jsonl.gz")):
-        raise DataError(format_path(output), "does not end with .jsonl or .jsonl.gz.", "Change the extension.")
+    if path.name.endswith((".csv", ".tsv")):
+        problem = "can't be written as CSV, because a spreadsheet would run or change some answers."
+        raise DataError(format_path(output), problem, "Use .xlsx for Excel, or .parquet.")
+    if not path.name.endswith((".jsonl", ".jsonl.gz", *_TABLE_SUFFIXES)):
+        problem = "does not end with .jsonl, .jsonl.gz, .parquet or .xlsx."
+        raise DataError(format_path(output), problem, "Change the extension.")
     if hide_secrets(output) != output:
         raise DataError(str(path), "may contain a secret.", "Remove it: credentials come from the environment.")
     if isinstance(path, RemotePath):  # ResultLog writes its state there before a model loads
@@ -41,19 +53,54 @@ def check_output(output: str) -> None:
         raise DataError(output, f"cannot be written: {error.strerror}.", "Choose another output.") from None
 
 
+def check_output_size(output: str, files: Sequence[SourceFile], max_rows: int | None) -> None:
+    """Raises DataError if the output is a workbook, and the input has more rows than it can hold."""
+    if not output.endswith(".xlsx") or (max_rows and max_rows <= excel.MAX_ROWS):
+        return
+    rows = itertools.chain.from_iterable(read_rows(file.path, file.options) for file in files)
+    if next(itertools.islice(rows, excel.MAX_ROWS, None), None):
+        raise DataError(
+            format_path(output), f"can hold only {excel.MAX_ROWS:,} rows.", "Use .parquet, or set max_rows."
+        )
+
+
+def locate_state(output: AnyPath) -> AnyPath:
+    """Returns the hidden folder in which an output's run is described."""
+    return output.parent / f".{output.name}.raylm"
+
+
+def locate_lines(output: AnyPath) -> AnyPath:
+    """Returns the JSON Lines file with an output's results: itself, or the one that a table was made from."""
+    return locate_state(output) / "results.jsonl.gz" if output.name.endswith(_TABLE_SUFFIXES) else output
+
+
 def write_output(path: Path, rows: Iterable[dict[str, Any]]) -> None:
-    """Writes rows in order. Raises DataError if the disk is full."""
+    """Writes rows in order, as JSON Lines. Raises DataError if the disk is full."""
+    with (
+        _open_atomically(path) as raw,
+        # The header contains neither time nor name, so equal rows give equal files.
+        gzip.GzipFile("", "wb", fileobj=raw, mtime=0) if path.suffix == ".gz" else nullcontext(raw) as file,
+    ):
+        for row in rows:
+            # JSON can contain half of a surrogate pair, UTF-8 cannot.
+            file.write(f"{json.dumps(row, ensure_ascii=False)}\n".encode(errors="replace"))
+
+
+def write_table(path: Path, table: "pa.Table") -> None:
+    """Writes a Parquet file or a workbook. Raises DataError if the disk is full."""
+    import pyarrow.parquet as pq
+
+    write = excel.write_workbook if path.suffix == ".xlsx" else pq.write_table
+    with _open_atomically(path) as file:
+        write(table, file)
+
+
+@contextmanager
+def _open_atomically(path: Path) -> Iterator[IO[bytes]]:
     partial = path.with_name(f".{path.name}.partial")  # the caller holds a lock, so no other process writes it
     try:
-        with partial.open("wb") as raw:
-            file: io.BufferedIOBase = raw
-            if path.suffix == ".gz":
-                # The header contains neither time nor name, so equal rows give equal files.
-                file = gzip.GzipFile("", "wb", fileobj=raw, mtime=0)
-            for row in rows:
-                # JSON can contain half of a surrogate pair, UTF-8 cannot.
-                file.write(f"{json.dumps(row, ensure_ascii=False)}\n".encode(errors="replace"))
-            file.close()
+        with partial.open("wb") as file:
+            yield file
         move_file(partial, path)
     except OSError as error:
         raise DataError(str(path), f"cannot be written: {error.strerror or error}.", "Free up disk space.") from None
@@ -69,7 +116,7 @@ def read_output_dataset(output: str) -> "ray.data.Dataset":
     """
     import ray.data
 
-    files = ray.data.from_items([{"path": to_location(locate_output(output))}])
+    files = ray.data.from_items([{"path": to_location(locate_lines(locate_output(output)))}])
     this_node = {"ray.io/node-id": ray.get_runtime_context().get_node_id()}
     return files.flat_map(_read_output, num_cpus=0, label_selector=this_node)
 
@@ -81,6 +128,7 @@ def _read_output(file: dict[str, str]) -> Iterator[dict[str, Any]]:
 
 
 def read_output_rows(path: AnyPath) -> Iterator[dict[str, Any]]:
-    """Yields the rows of an output."""
+    """Yields the lines of an output."""
+    path = locate_lines(path)
     with io.BufferedReader(open_object(to_location(path)), BUFFER_BYTES) as file:
         yield from map(json.loads, gzip.GzipFile(fileobj=file) if path.name.endswith(".gz") else file)

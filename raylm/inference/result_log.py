@@ -14,7 +14,7 @@ import os
 import shutil
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from dataclasses import asdict
 from pathlib import Path
 from typing import IO, Any
@@ -22,12 +22,21 @@ from typing import IO, Any
 from raylm.errors import DataError, RunDirError
 from raylm.inference.answers import AnswerReader, Line, ResultBatch, StoredRow
 from raylm.inference.fingerprint import RULES_VERSION, describe_fingerprint_changes
-from raylm.inference.output import check_output, locate_output, read_output_rows, write_output
+from raylm.inference.output import (
+    check_output,
+    locate_lines,
+    locate_output,
+    locate_state,
+    read_output_rows,
+    write_output,
+    write_table,
+)
 from raylm.inference.result_state import BATCH, STATE, Totals
+from raylm.inference.tables import TableSource
 from raylm.runs.outputs import upload_file
 from raylm.storage.files import get_user_cache
 from raylm.storage.locks import lock_file
-from raylm.storage.paths import read_file_size, write_file
+from raylm.storage.paths import AnyPath, read_file_size, write_file
 from raylm.storage.urls import is_server_url
 from raylm.utils.formatting import format_count
 from raylm.utils.keys import compute_key
@@ -68,7 +77,7 @@ class ResultLog:
         self._overwrite = overwrite
         self._resume = resume
         self._reuse = reuse
-        state_dir = self._path.parent / f".{self._path.name}.raylm"
+        state_dir = locate_state(self._path)
         self._state_file = state_dir / "run.json"
         if isinstance(state_dir, Path):
             self.work_dir = state_dir
@@ -142,24 +151,35 @@ class ResultLog:
         self._index_batch(batch, offset)
         return True
 
-    def finish(self, files: Iterable[int]) -> None:
-        """Writes the output. Raises RunDirError if rows are missing."""
+    def finish(self, files: Iterable[int], source: TableSource | None = None) -> None:
+        """Writes the output, which needs its `source` if it's a table. Raises RunDirError if rows are missing."""
         if missing := self.list_unfinished_files(files):
             raise RunDirError(
                 str(self.work_dir),
                 f"rows from {format_count(len(missing), 'file')} are missing.",
                 "Try again.",
             )
-        if isinstance(self._path, Path):
-            write_output(self._path, self._iterate_rows())
-        else:
-            staged = self.work_dir / f"output-{self._path.name}"
-            write_output(staged, self._iterate_rows())
-            upload_file(staged, self._path)
-            staged.unlink()
+        lines = locate_lines(self._path)
+        if lines != self._path:
+            assert source is not None
+            with self._stage(self._path) as file:
+                write_table(file, source.build_table(self._iterate_rows()))
+        with self._stage(lines) as file:
+            write_output(file, self._iterate_rows())
         result = {"totals": self.totals, "num_rows": sorted(self._num_rows.items())}
         self._write_state({"finished": {**result, "run": self._fingerprint, "num_bytes": self._get_output_size()}})
         self._log_file.unlink()
+
+    @contextmanager
+    def _stage(self, target: AnyPath) -> Iterator[Path]:
+        """Yields the local file to write, and uploads it if the target is in object storage."""
+        if isinstance(target, Path):
+            yield target
+            return
+        staged = self.work_dir / f"output-{target.name}"
+        yield staged
+        upload_file(staged, target)
+        staged.unlink()
 
     def _locate_log(self, fingerprint: dict[str, Any] | None) -> Path:
         # A kill or another machine can leave run.json out of step, so the log's name says which run it belongs to.

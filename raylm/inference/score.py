@@ -30,12 +30,13 @@ from raylm.inference.batches import (
 )
 from raylm.inference.fingerprint import fingerprint_inference
 from raylm.inference.launch import count_local_cpus, make_actor_options, uses_local_gpus
-from raylm.inference.output import check_output, read_output_dataset
+from raylm.inference.output import check_output, check_output_size, locate_output, read_output_dataset, read_output_rows
 from raylm.inference.plan import needs_actors
 from raylm.inference.progress import show_rows
 from raylm.inference.reading import check_text_files, read_like_run
 from raylm.inference.result_log import ResultLog
-from raylm.inference.score_stage import ScoreStage, parse_answered_row
+from raylm.inference.score_stage import ScoreStage, parse_answered_row, select_scores
+from raylm.inference.tables import Frames, TableSource
 from raylm.models.files.export_record import find_model_record, find_record
 from raylm.models.files.folder import resolve_model_folder
 from raylm.models.files.hub_snapshot import resolve_commit
@@ -44,6 +45,7 @@ from raylm.storage.absolute_paths import make_yaml_absolute
 from raylm.utils.display import ReadableResult
 
 if TYPE_CHECKING:
+    import pandas as pd
     import ray.data
 
     from raylm.objectives.roles import ModelUse
@@ -71,6 +73,13 @@ class ScoreResult(ReadableResult):
     completions: int
     failed: dict[str, int] = field(default_factory=dict)
     resumed: int = 0
+    _source: TableSource | None = field(default=None, repr=False, compare=False)
+
+    @property
+    def dataframe(self) -> "pd.DataFrame":
+        """The input's own columns and rows, followed by the results (docs/generate.md#tables)."""
+        assert self._source is not None
+        return self._source.build_dataframe(read_output_rows(locate_output(self.output)))
 
     def to_dataset(self) -> "ray.data.Dataset":
         """Returns `output` as a lazy Dataset, in input order. Connects to Ray if necessary."""
@@ -84,7 +93,7 @@ def check_scoring(config: ScoreConfig) -> None:
     _check_model(resolve_models(config))
 
 
-def run_scoring(config: ScoreConfig) -> ScoreResult:
+def run_scoring(config: ScoreConfig, frames: Frames | None = None) -> ScoreResult:
     """Scores all rows. Raises RaylmError, before loading a model where possible."""
     check_output(config.output)
     check_files_exist(config.data)
@@ -96,18 +105,21 @@ def run_scoring(config: ScoreConfig) -> ScoreResult:
     check_text_files(dataset.with_settings(max_rows=config.max_rows))
     files = dataset.files
     _check_columns(files, config.role_map)
+    check_output_size(config.output, files, config.max_rows)
     use = replace(use, config=use.config.replace({"path": folder}))
-    with ResultLog(
-        config.output, fingerprint_inference(config, [folder], files), overwrite=config.overwrite
-    ) as result_log:
+    fingerprint = fingerprint_inference(config, [folder], files)
+    source = TableSource(
+        select_results=select_scores, files=files, versions=fingerprint["versions"], frames=frames or {}
+    )
+    with ResultLog(config.output, fingerprint, overwrite=config.overwrite) as result_log:
         totals = result_log.totals
         file_numbers = range(len(files))
         resumed = totals.rows
         if not result_log.is_finished:
             if result_log.list_unfinished_files(file_numbers):
                 _score_all(config, use, files, result_log)
-            result_log.finish(file_numbers)
-    return ScoreResult(config.output, totals.rows, totals.completions, totals.failed, resumed)
+            result_log.finish(file_numbers, source)
+    return ScoreResult(config.output, totals.rows, totals.completions, totals.failed, resumed, source)
 
 
 def _check_model(config: ScoreConfig) -> "ModelUse":

@@ -23,7 +23,7 @@ from raylm.data.problems import RowProblem, as_row_problem
 from raylm.data.prompts import parse_completions
 from raylm.data.schema import build_conversation, format_as_text, load_json, parse_messages
 from raylm.errors import ModelError
-from raylm.inference.answers import ResultBatch
+from raylm.inference.answers import Line, ResultBatch
 from raylm.inference.batches import (
     RowBatch,
     decode_batches,
@@ -122,6 +122,12 @@ class ScoreStage:
             if not isinstance(row, dict):
                 row = {}
             return row, as_row_problem(error)
+
+
+def select_scores(line: Line) -> Line:
+    """Returns the fields of an output line that don't come from its input row."""
+    scores = {name: line[name] for name in ("score", "scores") if name in line}
+    return scores or {"score": None, "error": line["error"], "error_kind": line["error_kind"]}
 
 
 def _parse_row(raw: RawRow, file: SourceFile, role_map: Mapping[str, str]) -> list[ParsedRow]:

@@ -50,7 +50,7 @@ def generate(
         prompts: One or more prompts, each sent as a user message.
         model: Hub ID, folder, URI, adapter, run, or a server's URL.
         data: A file, folder, `hf://ORG/NAME`, DataFrame, dataset or list of rows.
-        output: JSON Lines file. Default: generations.jsonl with `data`, and no file for `prompts` alone.
+        output: A .jsonl, .parquet or .xlsx file. Default: generations.jsonl, but none for objects or `prompts` alone.
         adapter: Folder of a LoRA adapter to apply.
         system: System prompt for conversations that have none. Default: the one from training.
         max_tokens: Maximum tokens per completion. Default: an online run's own limit, or 1,024 (4,096 with thinking).
@@ -75,10 +75,9 @@ def generate(
 
     Example:
         print(raylm.generate("runs/mine", "Who are you?"))
-        raylm.generate("runs/mine", data=frame, output="completions.jsonl").to_dataset().show(3)
+        print(raylm.generate("runs/mine", data=frame).dataframe)
     """
     from raylm.config.generate import GenerateConfig
-    from raylm.data.snapshots.folders import snapshot_for_results
     from raylm.data.snapshots.objects import load_with_objects
 
     _refuse_overrides_as_prompts(prompts)
@@ -105,11 +104,11 @@ def generate(
         return reply_to_prompts(loaded.config)
     check_outlasts_job(loaded.config.output, "output")
     from raylm.inference.generate import check_generation, run_generation
+    from raylm.inference.objects import save_objects
 
     loaded.check_without_rows(check_generation)
-    job = loaded.config
-    with snapshot_for_results(loaded, job.output, max_rows=job.max_rows, overwrite=job.overwrite) as saved:
-        return run_generation(saved)
+    with save_objects(loaded) as (saved, frames):
+        return run_generation(saved, frames)
 
 
 @api_function
@@ -134,7 +133,7 @@ def score(
         overrides: More settings, as in `train`.
         model: The reward model: a run, folder or Hub ID.
         data: A file, folder, `hf://ORG/NAME`, DataFrame, dataset or list of rows.
-        output: JSON Lines file. Default: scores.jsonl.
+        output: A .jsonl, .parquet or .xlsx file. Default: scores.jsonl, but none for a Python object.
         max_rows: Use only this many rows.
         num_replicas: Number of model copies, one per GPU. Default: 1.
         overwrite: Replace finished results, or results from other settings or input.
@@ -152,7 +151,6 @@ def score(
         result.to_dataset().show(3)
     """
     from raylm.config.score import ScoreConfig
-    from raylm.data.snapshots.folders import snapshot_for_results
     from raylm.data.snapshots.objects import load_with_objects
 
     keywords = drop_defaults(
@@ -166,12 +164,12 @@ def score(
     )
     loaded = load_with_objects(ScoreConfig, config, overrides, keywords)
     check_outlasts_job(loaded.config.output, "output")
+    from raylm.inference.objects import save_objects
     from raylm.inference.score import check_scoring, run_scoring
 
     loaded.check_without_rows(check_scoring)
-    job = loaded.config
-    with snapshot_for_results(loaded, job.output, max_rows=job.max_rows, overwrite=job.overwrite) as saved:
-        return run_scoring(saved)
+    with save_objects(loaded) as (saved, frames):
+        return run_scoring(saved, frames)
 
 
 @api_function

@@ -171,7 +171,8 @@ def test_what_is_wrong_is_said_before_an_engine_starts(asked_model_dir: Path, tm
     (tmp_path / "a.jsonl").write_text('{"text": "a"}\n')
     config = settings(asked_model_dir, tmp_path / "a.jsonl", tmp_path / "out.jsonl")
     for change, error, said in (
-        ({"output": str(tmp_path / "out.csv")}, DataError, "does not end with .jsonl"),
+        ({"output": str(tmp_path / "out.txt")}, DataError, "does not end with .jsonl"),
+        ({"output": str(tmp_path / "out.csv")}, DataError, "Use .xlsx for Excel, or .parquet"),
         ({"output": str(tmp_path / "a.jsonl")}, ConfigError, "is an input file"),
         ({"output": str(tmp_path / "b.jsonl"), "data": str(tmp_path)}, ConfigError, "is inside the input"),
         ({"output": str(tmp_path / "absent" / "out.jsonl")}, DataError, "folder does not exist"),

@@ -5,6 +5,7 @@ import os
 from pathlib import Path
 from typing import Any
 
+import pandas as pd
 import pytest
 import torch
 from ray.exceptions import ActorDiedError
@@ -117,6 +118,14 @@ def test_a_batch_that_kills_its_actor_is_not_retried_forever(
         raylm.score({"model": str(reward_model), "data": str(data), "output": str(tmp_path / "scores.jsonl")})
     assert caught.value.where.startswith(str(reward_model))
     assert isinstance(caught.value.__context__, ActorDiedError)
+
+
+def test_scores_join_the_table_that_generate_wrote(reward_model: Path, tiny_model_dir: Path, tmp_path: Path) -> None:
+    frame = pd.DataFrame({"prompt": ["who?", "why?"], "id": [2, 1]})
+    answers = raylm.generate(tiny_model_dir, data=frame, output=tmp_path / "answers.parquet", max_tokens=2).dataframe
+    scored = raylm.score(reward_model, data=tmp_path / "answers.parquet", output=tmp_path / "scores.xlsx").dataframe
+    assert list(scored.columns) == list(pd.read_excel(tmp_path / "scores.xlsx").columns) == [*answers.columns, "score"]
+    assert scored.score[0] == pytest.approx(_expected(reward_model, answers.completion[0])[0], abs=1e-4)
 
 
 def test_generated_completions_are_scored_without_their_thinking() -> None:

@@ -1,0 +1,118 @@
+"""Tables go out as they come in. A scripted server answers each prompt with the prompt itself."""
+
+import datetime
+import json
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import openpyxl
+import pandas as pd
+import pyarrow as pa
+import pyarrow.parquet as pq
+import pytest
+from python_calamine import load_workbook
+
+import raylm
+from raylm.cli import main
+from raylm.errors import DataError, RunDirError
+from tests.data.support import write_rows
+from tests.inference.backends.scripted_server import Reply, answer, serve_script
+
+RESULTS = ["completion", "finish_reason", "completion_tokens", "prompt_tokens"]
+MAPPED = {"columns": {"prompt": "mr"}}
+
+
+@pytest.fixture
+def model(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
+    def repeat(text: str) -> Reply:
+        body = json.loads(text)
+        prompt = body["messages"][-1]["content"]
+        return answer(
+            prompt[: body["max_tokens"] * 100], "length" if len(prompt) > body["max_tokens"] * 100 else "stop"
+        )
+
+    monkeypatch.setenv("HF_HOME", str(tmp_path / "home"))
+    (tmp_path / "work").mkdir()
+    monkeypatch.chdir(tmp_path / "work")
+    with serve_script() as server:
+        server.reply = repeat
+        yield f"{server.url}#m"
+
+
+def build_frame() -> pd.DataFrame:
+    columns = {
+        "zip": ["02134", "10115", "00100"],
+        "mr": ["a", "b", "c"],
+        "day": pd.to_datetime(["2026-01-02", None, "2026-03-04"]),
+        "count": pd.array([2**62, None, 1], "Int64"),
+    }
+    return pd.DataFrame(columns, index=[7, 7, 3])
+
+
+def test_a_dataframe_comes_back_with_its_answers_and_leaves_no_files(model: str) -> None:
+    frame = build_frame()
+    first = raylm.generate(model, data=frame, **MAPPED)
+    frame.sort_values("zip", inplace=True)
+    second = raylm.generate(model, data=frame, max_rows=2, **MAPPED)
+    pd.testing.assert_frame_equal(first.dataframe.iloc[:, :4], build_frame())
+    assert list(first.dataframe.columns[4:]) == RESULTS
+    assert (first.dataframe.completion.tolist(), second.dataframe.completion.tolist()) == (list("abc"), list("ca"))
+    assert raylm.generate(model, data=build_frame(), **MAPPED).dataframe.equals(first.dataframe)
+    assert not list(Path().iterdir())
+
+
+@pytest.mark.parametrize("is_file", [True, False])
+def test_parquet_keeps_its_types(model: str, is_file: bool) -> None:
+    table = pa.Table.from_pandas(build_frame(), preserve_index=False).replace_schema_metadata()
+    pq.write_table(table, "in.parquet")
+    raylm.generate(model, data="in.parquet" if is_file else build_frame(), output="out.parquet", **MAPPED)
+    written = pq.read_table("out.parquet")
+    assert written.column_names == [*table.column_names, *RESULTS]
+    assert written.select(table.column_names).equals(table)
+    assert written["completion"].to_pylist() == list("abc")
+
+
+def test_rows_stay_aligned_despite_bad_ones_and_mixed_types(model: str, capsys: pytest.CaptureFixture[str]) -> None:
+    Path("in.jsonl").write_text('{"prompt": "a", "completion": "x", "id": 1}\n{oops\n{"prompt": "b", "id": "k"}\n')
+    assert main(["generate", model, "typed", "data=in.jsonl", "output=out.parquet", "--json"]) == 3
+    assert json.loads(capsys.readouterr().out)["failed"] == {"malformed": 1}
+    assert pq.read_table("out.parquet", columns=["prompt", "input_completion", "id", "completion"]).to_pydict() == {
+        "prompt": ["typed", "a", None, "b"],
+        "input_completion": [None, "x", None, None],
+        "id": [None, "1", None, "k"],
+        "completion": ["typed", "a", None, "b"],
+    }
+
+
+def test_in_excel_text_is_never_a_formula_or_cut_short(model: str) -> None:
+    texts = ["=1+1", "#N/A", "007", "a\x01b\r\nc", "_x0041_", "😀\x02" * 9000, "z" * 70_000]
+    frame = pd.DataFrame({"prompt": texts, "id": [2**60] * 7, "day": [datetime.date(2026, 1, 2)] * 7, "n": range(7)})
+    raylm.generate(model, data=frame, output="out.xlsx")
+    header, *rows = load_workbook("out.xlsx").get_sheet_by_index(0).to_python()
+    for name in ("prompt", "completion"):
+        parts = [index for index, title in enumerate(header) if title.split(" (")[0] == name]
+        assert ["".join(row[index] for index in parts) for row in rows] == texts
+    cells = dict(zip(header, rows[1], strict=True))
+    assert (cells["id"], cells["day"], cells["n"]) == (str(2**60), datetime.date(2026, 1, 2), 1)
+    assert {cell.data_type for cell in openpyxl.load_workbook("out.xlsx").active["A"]} == {"s"}
+
+
+def test_a_table_resumes_like_any_output_and_an_edited_one_is_kept(model: str) -> None:
+    settings: dict[str, Any] = {"data": write_rows(Path("in.jsonl"), [{"prompt": "a"}, {"prompt": "b" * 150}])}
+    settings |= {"output": "out.xlsx", "resume": True}
+    assert raylm.generate(model, max_tokens=1, **settings).dataframe.finish_reason.tolist() == ["stop", "length"]
+    result = raylm.generate(model, max_tokens=2, **settings)
+    assert (result.resumed, pd.read_excel("out.xlsx").completion.tolist()) == (1, ["a", "b" * 150])
+    pd.read_excel("out.xlsx").assign(note="checked by hand").to_excel("out.xlsx")
+    with pytest.raises(RunDirError, match="was changed after it was written"):
+        raylm.generate(model, max_tokens=3, **settings)
+    write_rows(Path("in.jsonl"), [{"prompt": "b"}, {"prompt": "a"}])
+    with pytest.raises(DataError, match="has changed since it was read"):
+        _ = result.dataframe
+
+
+def test_too_many_rows_for_excel_are_refused_at_once(model: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("raylm.inference.excel.MAX_ROWS", 2)
+    with pytest.raises(DataError, match=r"can hold only 2 rows. Use \.parquet"):
+        raylm.generate(model, data=build_frame(), output="out.xlsx", **MAPPED)
