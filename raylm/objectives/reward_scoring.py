@@ -25,6 +25,8 @@ from raylm.utils.device import autocast
 
 _READS_PADDING = ("canine", "convbert", "fnet", "funnel", "nystromformer", "xlnet", "yoso")
 """Model types whose scores change with padding, despite the attention mask."""
+_CPU_FORWARD_TOKENS = 768
+"""This keeps a CPU busy, so a larger batch would only add padding."""
 
 
 class RewardModel:
@@ -80,7 +82,9 @@ class RewardModel:
     def score(self, sequences: Sequence[list[int]]) -> list[float]:
         """Returns each sequence's score: the model's only output, or the label's probability if it has several."""
         scores: dict[int, float] = {}
-        capacity = 1 if self._model.config.model_type in _READS_PADDING else MAX_FORWARD_TOKENS
+        capacity = _CPU_FORWARD_TOKENS if self._device.type == "cpu" else MAX_FORWARD_TOKENS
+        if self._model.config.model_type in _READS_PADDING:
+            capacity = 1
         waiting = sorted(range(len(sequences)), key=lambda index: -len(sequences[index]))
         while waiting:
             batch = waiting[: max(1, capacity // len(sequences[waiting[0]]))]
