@@ -124,7 +124,8 @@ def test_scores_join_the_table_that_generate_wrote(reward_model: Path, tiny_mode
     frame = pd.DataFrame({"prompt": ["who?", "why?"], "id": [2, 1]})
     answers = raylm.generate(tiny_model_dir, data=frame, output=tmp_path / "answers.parquet", max_tokens=2).dataframe
     scored = raylm.score(reward_model, data=tmp_path / "answers.parquet", output=tmp_path / "scores.xlsx").dataframe
-    assert list(scored.columns) == list(pd.read_excel(tmp_path / "scores.xlsx").columns) == [*answers.columns, "score"]
+    written = pd.read_excel(tmp_path / "scores.xlsx", engine="calamine")
+    assert list(scored.columns) == list(written.columns) == [*answers.columns, "score"]
     assert scored.score[0] == pytest.approx(_expected(reward_model, answers.completion[0])[0], abs=1e-4)
 
 

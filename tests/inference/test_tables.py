@@ -53,7 +53,7 @@ def build_frame() -> pd.DataFrame:
 def test_a_dataframe_comes_back_with_its_answers_and_leaves_no_files(model: str) -> None:
     frame = build_frame()
     first = raylm.generate(model, data=frame, **MAPPED)
-    frame.sort_values("zip", inplace=True)
+    frame["mr"] = list("cab")
     second = raylm.generate(model, data=frame, max_rows=2, **MAPPED)
     pd.testing.assert_frame_equal(first.dataframe.iloc[:, :4], build_frame())
     assert list(first.dataframe.columns[4:]) == RESULTS
@@ -89,7 +89,7 @@ def test_in_excel_text_is_never_a_formula_or_cut_short(model: str) -> None:
     texts = ["=1+1", "#N/A", "007", "a\x01b\r\nc", "_x0041_", "😀\x02" * 9000, "z" * 70_000]
     frame = pd.DataFrame({"prompt": texts, "id": [2**60] * 7, "day": [datetime.date(2026, 1, 2)] * 7, "n": range(7)})
     raylm.generate(model, data=frame, output="out.xlsx")
-    header, *rows = load_workbook("out.xlsx").get_sheet_by_index(0).to_python()
+    header, *rows = load_workbook("out.xlsx", load_merged_cells=False).get_sheet_by_index(0).to_python()
     for name in ("prompt", "completion"):
         parts = [index for index, title in enumerate(header) if title.split(" (")[0] == name]
         assert ["".join(row[index] for index in parts) for row in rows] == texts
@@ -103,8 +103,8 @@ def test_a_table_resumes_like_any_output_and_an_edited_one_is_kept(model: str) -
     settings |= {"output": "out.xlsx", "resume": True}
     assert raylm.generate(model, max_tokens=1, **settings).dataframe.finish_reason.tolist() == ["stop", "length"]
     result = raylm.generate(model, max_tokens=2, **settings)
-    assert (result.resumed, pd.read_excel("out.xlsx").completion.tolist()) == (1, ["a", "b" * 150])
-    pd.read_excel("out.xlsx").assign(note="checked by hand").to_excel("out.xlsx")
+    assert (result.resumed, pd.read_excel("out.xlsx", engine="calamine").completion.tolist()) == (1, ["a", "b" * 150])
+    pd.read_excel("out.xlsx", engine="calamine").assign(note="checked by hand").to_excel("out.xlsx")
     with pytest.raises(RunDirError, match="was changed after it was written"):
         raylm.generate(model, max_tokens=3, **settings)
     write_rows(Path("in.jsonl"), [{"prompt": "b"}, {"prompt": "a"}])
