@@ -126,7 +126,7 @@ class ScoreStage:
 
 def select_scores(line: Line) -> Line:
     """Returns the fields of an output line that don't come from its input row."""
-    scores = {name: line[name] for name in ("score", "scores") if name in line}
+    scores: Line = {name: line[name] for name in ("score", "scores") if name in line}
     return scores or {"score": None, "error": line["error"], "error_kind": line["error_kind"]}
 
 
