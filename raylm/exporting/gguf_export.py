@@ -8,6 +8,7 @@ from pathlib import Path
 from raylm.errors import ModelError
 from raylm.exporting.gguf_tokenizer import NeedsConverterError
 from raylm.exporting.gguf_writer import check_gguf_architecture, check_gguf_target, write_gguf
+from raylm.exporting.modelfile import write_modelfile
 from raylm.exporting.source import resolve_dequantized_folder
 from raylm.models.files.export_record import find_record
 from raylm.runs.outputs import stage_output
@@ -33,6 +34,8 @@ class GgufResult(ReadableResult):
     file: str
     type: str
     num_bytes: int
+    modelfile: str | None = None
+    """The Modelfile for Ollama. None if it can't express the chat template, or if your own was in its place."""
 
 
 def run_gguf_export(model: str, output: AnyPath, gguf_type: str) -> GgufResult:
@@ -54,9 +57,11 @@ def run_gguf_export(model: str, output: AnyPath, gguf_type: str) -> GgufResult:
             write_gguf(folder, staged, gguf_type)
     except NeedsConverterError as error:
         raise ModelError(error.where, error.problem, _suggest_converter(error.where, file, gguf_type)) from None
+    modelfile = write_modelfile(folder, output)
     if gguf_type not in safe_types:
         logger.warning(_suggest_check(model, file, gguf_type))
-    return GgufResult(to_location(output), gguf_type, read_file_size(output))
+    modelfile_location = to_location(modelfile) if modelfile else None
+    return GgufResult(to_location(output), gguf_type, read_file_size(output), modelfile_location)
 
 
 def _list_safe_types(folder: Path) -> list[str]:

@@ -7,6 +7,8 @@ import json
 import re
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from raylm.data.problems import RowProblem
+from raylm.data.templates.chat import ChatTemplate
 from raylm.errors import ModelError
 from raylm.models.tokenizer_repair import drop_offsets
 
@@ -140,9 +142,23 @@ def write_gguf_tokenizer(
     others = [token_id for token_id in ends if token_id != tokenizer.eos_token_id]
     for token_id, key in zip(others, ("eot_token_id", "eom_token_id"), strict=False):
         writer.add_uint32(f"{_KEY}{key}", token_id)
-    writer.add_add_bos_token(tokenizer("a")["input_ids"][0] == tokenizer.bos_token_id)
+    writer.add_add_bos_token(adds_bos(tokenizer))
     if tokenizer.chat_template:
         writer.add_chat_template(tokenizer.get_chat_template())
+
+
+def adds_bos(tokenizer: "PreTrainedTokenizerFast") -> bool:
+    """Returns whether the GGUF file asks for a start token (BOS) before every prompt. A chat is only trained with one
+    if its template writes it, whatever the tokenizer does with plain text."""
+    if tokenizer("a")["input_ids"][0] != tokenizer.bos_token_id:
+        return False
+    if not tokenizer.chat_template:
+        return True
+    chat = {"messages": [{"role": "user", "content": "Hi"}]}
+    try:
+        return ChatTemplate(tokenizer, "the chat template").render_prompt(chat).startswith(tokenizer.bos_token)
+    except (RowProblem, ModelError):
+        return True
 
 
 def _get_token_type(token: str | None, added: dict[str, Any] | None, model: dict[str, Any]) -> int:

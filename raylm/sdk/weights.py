@@ -55,13 +55,15 @@ def merge_adapter(
 def export_gguf(model: Model, file: str | Path, type: str = "auto") -> GgufResult:
     """Writes a model to a GGUF file, for llama.cpp, Ollama and LM Studio (docs/exports.md).
 
+    Ollama's Modelfile goes beside it: `mine.Modelfile` for `mine.gguf`.
+
     Args:
         model: Run directory, folder, URI or Hub ID.
         file: The file or URI to write.
         type: `f32`, `f16`, `bf16`, `q8_0` or `q4_0`. `auto` is bf16, or the export's type if bf16 would lose updates.
 
     Returns:
-        The file, its type and its size.
+        The file, its type, its size and its Modelfile.
 
     Raises:
         RaylmError: The architecture is not supported, or the file cannot be written.
