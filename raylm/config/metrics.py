@@ -68,6 +68,8 @@ class MetricsConfig(BaseConfig):
     """Groups related runs. Sets the group in W&B and a `group` tag in MLflow."""
     tags: tuple[Name, ...] = ()
     """Tags such as `baseline` or `team=nlp`. MLflow stores the latter as name and value."""
+    log_model: bool = False
+    """Upload the run's export to its W&B or MLflow entry, after training and after `raylm export`."""
     wandb: OptionalSection[WandbConfig] = WandbConfig()
     mlflow: OptionalSection[MlflowConfig] = MlflowConfig()
 
@@ -97,4 +99,6 @@ class MetricsConfig(BaseConfig):
                 raise ValueError(
                     f"the metrics.{name} section needs {name} in metrics.report_to. Add it, or remove the section"
                 )
+        if self.log_model and not {"wandb", "mlflow"}.intersection(self.report_to):
+            raise ValueError("metrics.log_model needs wandb or mlflow in metrics.report_to")
         return self

@@ -20,6 +20,7 @@ from raylm.evaluation.comparison.table import format_results
 from raylm.evaluation.comparison.verdicts import Verdict
 from raylm.evaluation.display.mistakes import collect_answers, format_answers
 from raylm.evaluation.display.page import add_evaluation_to_run, write_evaluation_report
+from raylm.evaluation.display.tracking import track_evaluation
 from raylm.evaluation.measuring.cache import open_cache
 from raylm.evaluation.measuring.candidates import (
     Candidate,
@@ -169,6 +170,8 @@ def run_evaluation(explicit: EvaluateConfig) -> EvaluationResult:
         files = [source.path for source in config.data]
         report = parse_path(comparison.report)
         add_evaluation_to_run(explicit, new_model, jobs, shown, comparison.answers, report, files)
+        if not explicit.adapter:
+            track_evaluation(new_model, shown, comparison.verdict)
     return comparison
 
 

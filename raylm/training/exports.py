@@ -26,6 +26,7 @@ from raylm.runs.checkpoints.layout import read_meta
 from raylm.runs.events import Event, Message
 from raylm.runs.resolve import find_exported_step, resolve_model
 from raylm.runs.run_dir import RunDir
+from raylm.runs.trackers.results import send_model
 from raylm.storage.absolute_paths import make_path_absolute
 from raylm.storage.filesystem import as_data_error
 from raylm.storage.paths import AnyPath, to_location
@@ -69,6 +70,7 @@ def export_run(
             update_run_report(run.store)
         except Exception as error:  # the report is optional, so not even a bug in it may fail the export
             logger.warning("The model was exported, but the run's report couldn't be updated: %s", error)
+        send_model(run, result.step)
     return result
 
 

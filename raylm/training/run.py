@@ -17,6 +17,7 @@ from raylm.runs.events import Activity, Phase, PhaseStart, append_event
 from raylm.runs.naming import claim_output
 from raylm.runs.run_dir import record_locations
 from raylm.runs.storage import keep_history_stored
+from raylm.runs.trackers.results import send_model
 from raylm.runs.trackers.uploader import send_metrics
 from raylm.storage.urls import hide_secrets
 from raylm.trainer.channel import Channel, open_channel
@@ -93,7 +94,10 @@ def run_training(loaded: LoadedConfig[TrainConfig], *, owns_process: bool = Fals
                     set_status("stopped" if result.stopped else "finished")
                     exported = export_trained_model(job, result)
                     append_event(run.dir.path, PhaseStart(Phase.SENDING_METRICS))
-                return replace(report_run(run.dir, result, exported), signal=interruption.signal)
+                finished = report_run(run.dir, result, exported)
+                if exported:
+                    send_model(run.dir, exported.step, job.config.metrics)
+                return replace(finished, signal=interruption.signal)
 
 
 def plan_run(run: OpenRun, data: PreparedData, machines: Machines) -> Layout:

@@ -22,6 +22,7 @@ from raylm.runs.attempts import read_attempts
 from raylm.runs.best import BEST, follow_best, link_best
 from raylm.runs.checkpoints.layout import find_checkpoint, find_newest_step, list_checkpoints, remove_checkpoint
 from raylm.runs.run_dir import RunDir, record_locations
+from raylm.runs.trackers.results import send_model
 from raylm.storage.files import write_atomically
 from raylm.storage.filesystem import get_scheme
 from raylm.storage.paths import delete_path, parse_path, to_location
@@ -270,6 +271,7 @@ def _export_best(run: RunDir, step: int, own_config: TrainConfig) -> bool:
         message = "The best checkpoint could not be exported: %s To try again: raylm export %s --step %d"
         logger.warning(message, error, quote_argument(run.store), step, exc_info=not isinstance(error, RaylmError))
         return False
+    send_model(run, step, own_config.metrics)
     return True
 
 

@@ -1,25 +1,38 @@
-"""Sends metrics to an MLflow server, or writes them to an MLflow database in the run directory."""
+"""Sends metrics, verdicts and models to an MLflow server, or to an MLflow database in the run directory."""
 
 import json
 import logging
 import os
-from collections.abc import Sequence
-from pathlib import Path
-from typing import Any
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from pathlib import Path, PurePosixPath
+from typing import TYPE_CHECKING, Any
 
 from raylm.cluster.ray_jobs import make_job_paths_relative
 from raylm.config.base import flatten_settings
 from raylm.config.metrics import MetricsConfig
 from raylm.config.train import TrainConfig
+from raylm.errors import ConfigError
+from raylm.runs.run_dir import RunDir
+from raylm.runs.trackers.state import require_own_folder
 from raylm.storage.urls import hide_secrets
+
+if TYPE_CHECKING:
+    from mlflow import MlflowClient
 
 MAX_METRICS = 1000
 """MLflow's limit of metrics per request."""
 MAX_PARAMETERS = 100
-"""MLflow's limit of parameters per request."""
+"""MLflow's limit of parameters, or tags, per request."""
 MAX_LENGTH = 6000
 """MLflow's limit of characters per parameter."""
 _STATUSES = {"finished": "FINISHED", "stopped": "KILLED", "failed": "FAILED"}
+_DATABASE = "mlflow.db"
+_ARTIFACTS = "mlflow-artifacts"
+_TIMEOUT_VARIABLE = "MLFLOW_HTTP_REQUEST_TIMEOUT"
+_TIMEOUT_S = "15"
+_UPLOAD_TIMEOUT_S = "600"
 
 
 def resolve_tracking_uri(config: MetricsConfig) -> str | None:
@@ -32,18 +45,10 @@ class MlflowTracker:
     change."""
 
     def __init__(self, config: TrainConfig, run_dir: Path, run_id: str | None) -> None:
-        os.environ.setdefault("MLFLOW_DISABLE_TELEMETRY", "true")
-        # Uploader retries. MLflow's default timeout of 120 s with 7 retries would hide a failure for minutes.
-        os.environ.setdefault("MLFLOW_HTTP_REQUEST_TIMEOUT", "15")
-        os.environ.setdefault("MLFLOW_HTTP_REQUEST_MAX_RETRIES", "1")
-        from mlflow import MlflowClient
+        server_uri = resolve_tracking_uri(config.metrics)
+        self._client = _connect(server_uri or f"sqlite:///{run_dir / _DATABASE}")
         from mlflow.exceptions import MlflowException
 
-        for noisy in ("mlflow", "alembic", "urllib3.connectionpool"):  # after the import, which sets their levels
-            logging.getLogger(noisy).setLevel(logging.ERROR)
-        server_uri = resolve_tracking_uri(config.metrics)
-        uri = server_uri or f"sqlite:///{run_dir / 'mlflow.db'}"
-        self._client = MlflowClient(tracking_uri=uri, registry_uri=uri)
         self.run_id = run_id or ""
         if run_id:
             try:
@@ -53,7 +58,7 @@ class MlflowTracker:
                     raise
                 self.run_id = ""
         if not self.run_id:
-            artifacts = None if server_uri else (run_dir / "mlflow-artifacts").as_uri()
+            artifacts = None if server_uri else (run_dir / _ARTIFACTS).as_uri()
             self._create_run(config, run_dir, artifacts)
 
     def _create_run(self, config: TrainConfig, run_dir: Path, artifacts: str | None) -> None:
@@ -94,3 +99,69 @@ class MlflowTracker:
     def close(self, status: str) -> None:
         """Ends the run with the matching MLflow status."""
         self._client.set_terminated(self.run_id, _STATUSES[status])
+
+
+class MlflowEntry:
+    """The `Entry` (results.py) for MLflow. Numbers become metrics, and verdicts become tags."""
+
+    VARIABLE = "MLFLOW_TRACKING_URI"
+
+    def __init__(self, config: MetricsConfig, run: RunDir, run_id: str, destination: str | None) -> None:
+        self._run_id = run_id
+        self._folder: Path | None = None
+        if destination is None:
+            database = run.path / _DATABASE
+            if database.is_symlink() or not (run.store / _DATABASE).is_file():
+                raise ConfigError(self.VARIABLE, "isn't set.", "Set it to the server that tracked the run.")
+            self._folder = require_own_folder(run)
+            destination = f"sqlite:///{database}"
+        self._client = _connect(destination)
+
+    def add_results(self, values: Mapping[str, float | str], step: int) -> None:
+        """Logs the values without changing the run's status."""
+        from mlflow.entities import Metric, RunTag
+
+        now_ms = round(time.time() * 1000)
+        pairs = list(values.items())
+        for start in range(0, len(pairs), MAX_PARAMETERS):
+            batch = pairs[start : start + MAX_PARAMETERS]
+            metrics = [Metric(name, value, now_ms, step) for name, value in batch if not isinstance(value, str)]
+            tags = [RunTag(name, value) for name, value in batch if isinstance(value, str)]
+            self._client.log_batch(self._run_id, metrics=metrics, tags=tags)
+
+    def add_model(self, files: Mapping[str, Path], step: int) -> None:
+        """Logs the files as the artifact `model/step-N`."""
+        if self._folder:  # the database says where artifacts go, and it may be a stranger's
+            artifacts = self._folder / _ARTIFACTS
+            expected = (artifacts / self._run_id / "artifacts").as_uri()
+            has_links = any(path.is_symlink() for path in (artifacts, *artifacts.rglob("*")))
+            if has_links or self._client.get_run(self._run_id).info.artifact_uri != expected:
+                raise ConfigError(str(self._folder / _DATABASE), "keeps its artifacts outside the run directory.")
+        with _wait_for_uploads():
+            for name, file in files.items():
+                folder = str(PurePosixPath(f"model/step-{step}", name).parent)
+                self._client.log_artifact(self._run_id, str(file), folder)
+
+
+def _connect(uri: str) -> "MlflowClient":
+    os.environ.setdefault("MLFLOW_DISABLE_TELEMETRY", "true")
+    # Uploader retries. MLflow's default timeout of 120 s with 7 retries would hide a failure for minutes.
+    os.environ.setdefault(_TIMEOUT_VARIABLE, _TIMEOUT_S)
+    os.environ.setdefault("MLFLOW_HTTP_REQUEST_MAX_RETRIES", "1")
+    from mlflow import MlflowClient
+
+    for noisy in ("mlflow", "alembic", "urllib3.connectionpool"):  # after the import, which sets their levels
+        logging.getLogger(noisy).setLevel(logging.ERROR)
+    return MlflowClient(tracking_uri=uri, registry_uri=uri)
+
+
+@contextmanager
+def _wait_for_uploads() -> Iterator[None]:
+    """Extends raylm's short timeout, since a server only answers once it has copied a file to its own storage."""
+    timeout_s = os.environ[_TIMEOUT_VARIABLE]
+    if timeout_s == _TIMEOUT_S:
+        os.environ[_TIMEOUT_VARIABLE] = _UPLOAD_TIMEOUT_S
+    try:
+        yield
+    finally:
+        os.environ[_TIMEOUT_VARIABLE] = timeout_s

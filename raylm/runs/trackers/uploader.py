@@ -5,36 +5,29 @@ step, and unsent lines are still in the file. The tradeoff is that a tracker's s
 machine, not the workers'.
 """
 
-import json
 import logging
-import os
 import re
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, Protocol
 
-from pydantic import JsonValue
-from typing_extensions import TypedDict  # pydantic needs this one before Python 3.12
-
 from raylm.config.metrics import MetricsConfig
 from raylm.config.train import TrainConfig
-from raylm.errors import ConfigError, first_line, suggest_extra
+from raylm.errors import ConfigError, RaylmError, first_line, suggest_extra
 from raylm.runs.metrics import METRICS_FILE, JsonlTail, read_metrics
 from raylm.runs.trackers.mlflow import MlflowTracker, resolve_tracking_uri
+from raylm.runs.trackers.state import MODEL, read_state, write_state
 from raylm.runs.trackers.tensorboard import TensorBoardTracker
-from raylm.runs.trackers.wandb import WandbTracker, is_offline
-from raylm.storage.files import write_atomically
+from raylm.runs.trackers.wandb import WandbTracker, has_api_key, is_offline
 from raylm.storage.urls import redact_secrets
-from raylm.stored.reader import Stored
 from raylm.utils.formatting import quote_argument
 
 logger = logging.getLogger(__name__)
 
-FOLDER = "tracking"
 POLL_S = 1.0
 RETRY_S = 60.0
 """Seconds between attempts to reach a tracker after an error."""
@@ -73,15 +66,9 @@ def check_trackers(config: MetricsConfig) -> None:
     for name in packages:
         if find_spec(name) is None:
             raise ConfigError("metrics.report_to", f"{name} is not installed.", suggest_extra("tracking"))
-    if "wandb" in config.report_to and not is_offline(config.wandb) and not os.environ.get("WANDB_API_KEY"):
-        import wandb
-
-        if wandb.run is None and not wandb.login(prompt=False, verify=False):
-            raise ConfigError(
-                "metrics.report_to",
-                "wandb has no API key.",
-                "Set WANDB_API_KEY, run `wandb login`, or set metrics.wandb.mode=offline.",
-            )
+    if "wandb" in config.report_to and not is_offline(config.wandb) and not has_api_key():
+        remedy = "Set WANDB_API_KEY, run `wandb login`, or set metrics.wandb.mode=offline."
+        raise ConfigError("metrics.report_to", "wandb has no API key.", remedy)
 
 
 @contextmanager
@@ -103,11 +90,12 @@ def send_metrics(config: TrainConfig, run_dir: Path) -> Iterator[Callable[[str],
 
 
 def has_unsent_metrics(config: TrainConfig, run_dir: Path) -> bool:
-    """Returns whether a tracker in `metrics.report_to` lacks some of a run's metrics."""
+    """Returns whether a tracker in `metrics.report_to` lacks some of a run's metrics, or the model it should get."""
     last_steps = {name: line["step"] for line in read_metrics(run_dir) for name in line if name not in ("step", "time")}
     for tracker_name in config.metrics.report_to:
-        sent = _read_state(tracker_name, config.metrics, run_dir)["sent"]
-        if any(sent.get(name, -1) < step for name, step in last_steps.items()):
+        sent = read_state(tracker_name, config.metrics, run_dir)["sent"]
+        wants_model = config.metrics.log_model and config.export.enabled and tracker_name != "tensorboard"
+        if (wants_model and MODEL not in sent) or any(sent.get(name, -1) < step for name, step in last_steps.items()):
             return True
     return False
 
@@ -129,6 +117,12 @@ def join_uploaders(uploaders: Sequence["Uploader"]) -> None:
             )
 
 
+def describe_failure(error: Exception) -> str:
+    """Returns a tracker's error in one line, without credentials."""
+    text = str(error) if isinstance(error, RaylmError) else f"{type(error).__name__}: {first_line(error)}"
+    return redact_secrets(text)[:300]
+
+
 class Uploader(threading.Thread):
     """A thread that sends one run to one tracker.
 
@@ -146,8 +140,7 @@ class Uploader(threading.Thread):
         self._tracker: Tracker | None = None
         self._ended = threading.Event()
         self._status = ""
-        self._file = run_dir / FOLDER / f"{tracker_name}.json"
-        self._state = _read_state(tracker_name, config.metrics, run_dir)
+        self._state = read_state(tracker_name, config.metrics, run_dir)
         self.start()
 
     def end(self, status: str) -> None:
@@ -173,7 +166,7 @@ class Uploader(threading.Thread):
                 self.problem = ""
             except Exception as error:  # whatever a tracker's client raises
                 if not self.problem:
-                    self.problem = redact_secrets(f"{type(error).__name__}: {first_line(error)}")[:300]
+                    self.problem = describe_failure(error)
                     effect = "Training continues; missing metrics will be sent when the tracker recovers"
                     logger.warning("metrics.report_to: %s failed: %s. %s", self.tracker_name, self.problem, effect)
                 delay_s = RETRY_S
@@ -185,7 +178,8 @@ class Uploader(threading.Thread):
         if self._tracker is None:
             self._tracker = TRACKERS[self.tracker_name](self._config, self.run_dir, self._state["run_id"])
             if self._tracker.run_id != self._state["run_id"]:
-                self._save(run_id=self._tracker.run_id, sent={})
+                self._state["run_id"] = self._tracker.run_id
+                self._save({})
         newest = dict(self._state["sent"])
         unsent = []
         for line in lines:
@@ -198,33 +192,8 @@ class Uploader(threading.Thread):
                 unsent.append(stamp | metrics)
         if unsent:
             self._tracker.write(unsent)
-            self._save(sent=newest)
+            self._save(newest)
 
-    def _save(self, **changes: JsonValue) -> None:
-        self._state |= changes
-        self._file.parent.mkdir(exist_ok=True)
-        write_atomically(self._file, json.dumps(self._state))
-
-
-class _State(TypedDict):
-    """What a tracker has been sent. `run_id` is only valid in `place`."""
-
-    place: list[str | None]
-    run_id: str | None
-    sent: dict[str, int]
-
-
-_STATE = Stored("tracker", _State)
-
-
-def _read_state(tracker_name: str, metrics_config: MetricsConfig, run_dir: Path) -> dict[str, Any]:
-    servers = {
-        "wandb": metrics_config.wandb.entity,
-        "mlflow": metrics_config.mlflow.tracking_uri,
-    }
-    destination = [metrics_config.project, servers.get(tracker_name)]  # for which the run id is valid
-    with suppress(OSError, ValueError):  # the first attempt, or a file that a full disk has damaged
-        stored = _STATE.read(run_dir / FOLDER / f"{tracker_name}.json")
-        if stored["place"] == destination:
-            return dict(stored)
-    return {"place": destination, "run_id": None, "sent": {}}
+    def _save(self, sent: dict[str, int]) -> None:
+        self._state["sent"] = sent
+        write_state(self.tracker_name, self._state, self.run_dir)

@@ -1,16 +1,24 @@
-"""Sends metrics to Weights & Biases, whose client process also stores them in `output`/wandb."""
+"""Sends metrics, verdicts and models to Weights & Biases, whose client also stores metrics in `output`/wandb."""
 
 import logging
 import os
 import uuid
-from collections.abc import Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from raylm.cluster.ray_jobs import make_job_paths_relative
-from raylm.config.metrics import WandbConfig
+from raylm.config.metrics import MetricsConfig, WandbConfig
 from raylm.config.train import TrainConfig
+from raylm.errors import ConfigError
+from raylm.runs.run_dir import RunDir
+from raylm.runs.trackers.state import require_own_folder
+from raylm.storage.files import get_user_cache
 from raylm.storage.urls import hide_secrets
+
+if TYPE_CHECKING:
+    import wandb
 
 INIT_TIMEOUT_S = 30.0
 FINISH_TIMEOUT_S = 30.0
@@ -21,13 +29,20 @@ def is_offline(config: WandbConfig) -> bool:
     return config.mode == "offline" or os.environ.get("WANDB_MODE") in ("offline", "dryrun", "disabled")
 
 
+def has_api_key() -> bool:
+    """Returns whether the user is logged in, without prompting them or contacting the server."""
+    if os.environ.get("WANDB_API_KEY"):
+        return True
+    import wandb
+
+    return wandb.run is not None or bool(wandb.login(prompt=False, verify=False))
+
+
 class WandbTracker:
-    """The `Tracker` (uploader.py) for W&B. Does not record the console, the command line or the code, because they can
-    contain secrets."""
+    """The `Tracker` (uploader.py) for W&B."""
 
     def __init__(self, config: TrainConfig, run_dir: Path, run_id: str | None) -> None:
-        os.environ.setdefault("WANDB_ERROR_REPORTING", "false")  # no crash reports
-        logging.getLogger("wandb").setLevel(logging.WARNING)
+        _silence_client()
         import wandb
 
         metrics_config = config.metrics
@@ -44,17 +59,7 @@ class WandbTracker:
             mode="offline" if is_offline(metrics_config.wandb) else "online",
             resume="allow",
             reinit="create_new",
-            settings=wandb.Settings(
-                console="off",
-                silent=True,
-                disable_git=True,
-                disable_code=True,
-                save_code=False,
-                x_disable_meta=True,
-                use_dot_wandb=False,
-                init_timeout=INIT_TIMEOUT_S,
-                finish_timeout=FINISH_TIMEOUT_S,
-            ),
+            settings=_make_settings(),
         )
 
     def write(self, lines: Sequence[dict[str, Any]]) -> None:
@@ -67,3 +72,90 @@ class WandbTracker:
     def close(self, status: str) -> None:
         """Finishes the run. W&B shows a stopped run as finished."""
         self._run.finish(exit_code=1 if status == "failed" else 0)
+
+
+class WandbEntry:
+    """The `Entry` (results.py) for W&B. Results go to the run's summary, because its history can't go back a step."""
+
+    VARIABLE = "WANDB_ENTITY"
+
+    def __init__(self, config: MetricsConfig, run: RunDir, run_id: str, destination: str | None) -> None:
+        _silence_client()
+        self._project = config.project
+        self._entity = destination
+        self._run_id = run_id
+        self._is_offline = is_offline(config.wandb)
+        if self._is_offline:
+            self._folder = require_own_folder(run)  # for `wandb sync`
+            return
+        # A folder's wandb/settings file can name another server, which would get the user's API key.
+        self._folder = get_user_cache("trackers")
+        if Path.cwd().is_relative_to(run.path.resolve()) and any(Path.cwd().glob("*wandb/settings")):
+            raise ConfigError(str(run.store), "has its own W&B settings.", "Run the command from another folder.")
+        if not has_api_key():
+            raise ConfigError("wandb", "has no API key.", "Set WANDB_API_KEY, or run `wandb login`.")
+
+    def add_results(self, values: Mapping[str, float | str], step: int) -> None:
+        """Updates the summary."""
+        with self._reopen() as run:
+            run.summary.update(dict(values))
+
+    def add_model(self, files: Mapping[str, Path], step: int) -> None:
+        """Logs the files as a version of the artifact `model-RUN_ID`, with the alias `step-N`."""
+        import wandb
+
+        with self._reopen() as run:
+            artifact = wandb.Artifact(f"model-{self._run_id}", type="model", metadata={"step": step})
+            for name, file in files.items():
+                # Offline, W&B needs its own copy (`mutable`), since the export may change before `wandb sync`.
+                artifact.add_file(
+                    str(file), name, skip_cache=True, policy="mutable" if self._is_offline else "immutable"
+                )
+            run.log_artifact(artifact, aliases=[f"step-{step}"])
+            if not self._is_offline:
+                artifact.wait()  # `finish` would give up after FINISH_TIMEOUT_S
+
+    @contextmanager
+    def _reopen(self) -> Iterator["wandb.Run"]:
+        import wandb
+
+        settings = _make_settings()
+        settings.x_disable_stats = True
+        settings.x_update_finish_state = False  # training decides whether the run has finished or failed
+        self._folder.mkdir(parents=True, exist_ok=True)
+        run = wandb.init(
+            project=self._project,
+            entity=self._entity,
+            id=self._run_id,
+            dir=str(self._folder),
+            mode="offline" if self._is_offline else "online",
+            resume="must",
+            reinit="create_new",
+            settings=settings,
+        )
+        try:
+            yield run
+        finally:
+            run.finish()
+
+
+def _silence_client() -> None:
+    os.environ.setdefault("WANDB_ERROR_REPORTING", "false")  # no crash reports
+    logging.getLogger("wandb").setLevel(logging.WARNING)
+
+
+def _make_settings() -> "wandb.Settings":
+    """Returns settings that don't record the console, the command line or the code, which can contain secrets."""
+    import wandb
+
+    return wandb.Settings(
+        console="off",
+        silent=True,
+        disable_git=True,
+        disable_code=True,
+        save_code=False,
+        x_disable_meta=True,
+        use_dot_wandb=False,
+        init_timeout=INIT_TIMEOUT_S,
+        finish_timeout=FINISH_TIMEOUT_S,
+    )

@@ -1,6 +1,11 @@
 """Writes the metrics of runs without training, for tests of trackers."""
 
 import json
+import os
+import signal
+import socket
+import subprocess
+import sys
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
@@ -50,3 +55,69 @@ def wait_for(condition: Callable[[], Any]) -> None:
         return False
 
     wait_until(is_true, "the tracker has the expected state", interval_s=0.02)
+
+
+def start_mlflow_server(folder: Path, port: int) -> subprocess.Popen[bytes]:
+    database = ["--backend-store-uri", f"sqlite:///{folder / 'server.db'}"]
+    command = [sys.executable, "-m", "mlflow", "server", *database, "--port", str(port), "--workers", "1"]
+    server = subprocess.Popen(
+        command,
+        cwd=folder,
+        env={**os.environ, "MLFLOW_SERVER_ENABLE_JOB_EXECUTION": "false"},
+        stdout=(folder / "server.log").open("ab"),
+        stderr=subprocess.STDOUT,
+        start_new_session=True,
+    )
+
+    def is_listening() -> bool:
+        assert server.poll() is None, (folder / "server.log").read_text()
+        with socket.create_connection(("127.0.0.1", port), timeout=1):
+            return True
+
+    wait_for(is_listening)
+    return server
+
+
+def kill_server(server: subprocess.Popen[bytes]) -> None:
+    with suppress(ProcessLookupError):
+        os.killpg(server.pid, signal.SIGKILL)
+    server.wait()
+
+
+def wandb_records(run_dir: Path) -> list[Any]:
+    """Returns the records of all sessions of a run. W&B's service may write the last ones after the session was
+    closed."""
+    found: list[list[Any]] = []
+
+    def are_complete() -> bool:
+        found[:] = map(_records_of, sorted((run_dir / "wandb").glob("offline-run-*/run-*.wandb")))
+        return all(records and records[-1].WhichOneof("record_type") == "exit" for records in found)
+
+    wait_for(are_complete)
+    return [record for records in found for record in records]
+
+
+def _records_of(path: Path) -> list[Any]:
+    """Returns the complete records of a W&B log. As in LevelDB, it consists of blocks of 32 KiB, and each record has a
+    header of 7 bytes."""
+    from wandb.proto import wandb_internal_pb2 as protocol
+
+    records = []
+    log = path.read_bytes()
+    place = 7
+    whole = b""
+    while place + 7 <= len(log):
+        if 32768 - place % 32768 < 7:
+            place += 32768 - place % 32768
+            continue
+        length = int.from_bytes(log[place + 4 : place + 6], "little")
+        kind = log[place + 6]
+        if place + 7 + length > len(log):
+            break
+        whole = (b"" if kind in (1, 2) else whole) + log[place + 7 : place + 7 + length]
+        place += 7 + length
+        if kind in (1, 4):
+            record = protocol.Record()
+            record.ParseFromString(whole)
+            records.append(record)
+    return records

@@ -29,49 +29,10 @@ from raylm.runs.run_dir import RunDir
 from raylm.runs.trackers import uploader
 from raylm.runs.trackers.uploader import check_trackers, send_metrics
 from raylm.storage.urls import redact_secrets
-from tests.runs.trackers.support import SECRET, make_run, recorded, take_steps, wait_for
+from tests.runs.trackers.support import SECRET, make_run, recorded, take_steps, wait_for, wandb_records
 from tests.support.http_server import serve_http
 
 pytestmark = pytest.mark.usefixtures("own_trackers")
-
-
-def wandb_records(run_dir: Path) -> list[Any]:
-    """Returns the records of all sessions of a run. W&B's service may write the last ones after the session was
-    closed."""
-    found: list[list[Any]] = []
-
-    def are_complete() -> bool:
-        found[:] = map(_records_of, sorted((run_dir / "wandb").glob("offline-run-*/run-*.wandb")))
-        return all(records and records[-1].WhichOneof("record_type") == "exit" for records in found)
-
-    wait_for(are_complete)
-    return [record for records in found for record in records]
-
-
-def _records_of(path: Path) -> list[Any]:
-    """Returns the complete records of a W&B log. As in LevelDB, it consists of blocks of 32 KiB, and each record has a
-    header of 7 bytes."""
-    from wandb.proto import wandb_internal_pb2 as protocol
-
-    records = []
-    log = path.read_bytes()
-    place = 7
-    whole = b""
-    while place + 7 <= len(log):
-        if 32768 - place % 32768 < 7:
-            place += 32768 - place % 32768
-            continue
-        length = int.from_bytes(log[place + 4 : place + 6], "little")
-        kind = log[place + 6]
-        if place + 7 + length > len(log):
-            break
-        whole = (b"" if kind in (1, 2) else whole) + log[place + 7 : place + 7 + length]
-        place += 7 + length
-        if kind in (1, 4):
-            record = protocol.Record()
-            record.ParseFromString(whole)
-            records.append(record)
-    return records
 
 
 def wandb_history(run_dir: Path) -> list[dict[str, Any]]:

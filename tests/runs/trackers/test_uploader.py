@@ -1,11 +1,5 @@
 """Trackers that reject metrics or cannot be reached get the missing metrics later."""
 
-import contextlib
-import os
-import signal
-import socket
-import subprocess
-import sys
 import threading
 import typing
 from pathlib import Path
@@ -16,7 +10,15 @@ import pytest
 from raylm.runs.metrics import read_metrics
 from raylm.runs.trackers import uploader
 from raylm.runs.trackers.uploader import send_metrics
-from tests.runs.trackers.support import SECRET, make_run, recorded, take_steps, wait_for
+from tests.runs.trackers.support import (
+    SECRET,
+    kill_server,
+    make_run,
+    recorded,
+    start_mlflow_server,
+    take_steps,
+    wait_for,
+)
 from tests.support.history import write_metrics
 from tests.support.ports import free_port
 
@@ -134,51 +136,24 @@ def test_a_server_that_goes_away_and_comes_back_misses_nothing(
     uri = f"http://127.0.0.1:{port}"
     run_dir = tmp_path / "run"
     config = make_run(run_dir, "metrics.report_to=[mlflow]", f"metrics.mlflow.tracking_uri={uri}")
-    server = _mlflow_server(tmp_path, port)
+    server = start_mlflow_server(tmp_path, port)
     try:
         with send_metrics(config, run_dir):
             take_steps(run_dir, 0, 3)
             wait_for(lambda: recorded(run_dir, "mlflow")["sent"]["train/loss"] == 3)
-            _kill(server)
+            kill_server(server)
             take_steps(run_dir, 3, 6)  # returns at once
             wait_for(lambda: bool(caplog.messages))
-            server = _mlflow_server(tmp_path, port)
+            server = start_mlflow_server(tmp_path, port)
             take_steps(run_dir, 6, 8)
         client = MlflowClient(tracking_uri=uri)
         run = client.get_run(recorded(run_dir, "mlflow")["run_id"])
         points = client.get_metric_history(run.info.run_id, "train/loss")
     finally:
-        _kill(server)
+        kill_server(server)
     assert run.info.status == "FINISHED"
     assert [point.step for point in points] == list(range(1, 9))
     times = {line["step"]: line["time"] for line in read_metrics(run_dir)}
     assert [point.timestamp for point in points] == [round(times[step] * 1000) for step in range(1, 9)]
     (message,) = caplog.messages
     assert message.startswith("metrics.report_to: mlflow failed: MlflowException: API request to")
-
-
-def _mlflow_server(folder: Path, port: int) -> subprocess.Popen[bytes]:
-    database = ["--backend-store-uri", f"sqlite:///{folder / 'server.db'}"]
-    command = [sys.executable, "-m", "mlflow", "server", *database, "--port", str(port), "--workers", "1"]
-    server = subprocess.Popen(
-        command,
-        cwd=folder,
-        env={**os.environ, "MLFLOW_SERVER_ENABLE_JOB_EXECUTION": "false"},
-        stdout=(folder / "server.log").open("ab"),
-        stderr=subprocess.STDOUT,
-        start_new_session=True,
-    )
-
-    def is_listening() -> bool:
-        assert server.poll() is None, (folder / "server.log").read_text()
-        with socket.create_connection(("127.0.0.1", port), timeout=1):
-            return True
-
-    wait_for(is_listening)
-    return server
-
-
-def _kill(server: subprocess.Popen[bytes]) -> None:
-    with contextlib.suppress(ProcessLookupError):
-        os.killpg(server.pid, signal.SIGKILL)
-    server.wait()
