@@ -117,6 +117,7 @@ def test_a_hub_id_gives_the_folders_tokens(repository: str, deepseek: Path, hub:
 def test_gguf_has_the_files_rules_and_the_start_token(deepseek: Path, tmp_path: Path) -> None:
     from gguf import GGUFReader
 
+    (deepseek / "chat_template.jinja").write_text("{{ bos_token }}" + CHATML)  # like the published template
     write_gguf(deepseek, tmp_path / "model.gguf", "f16")
     fields = GGUFReader(tmp_path / "model.gguf").fields
     found = [fields[f"tokenizer.ggml.{key}"].contents() for key in ("model", "pre", "add_bos_token")]

@@ -7,7 +7,7 @@ import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path, PurePosixPath
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, ClassVar
 
 from raylm.cluster.ray_jobs import make_job_paths_relative
 from raylm.config.base import flatten_settings
@@ -104,7 +104,7 @@ class MlflowTracker:
 class MlflowEntry:
     """The `Entry` (results.py) for MLflow. Numbers become metrics, and verdicts become tags."""
 
-    VARIABLE = "MLFLOW_TRACKING_URI"
+    VARIABLE: ClassVar[str] = "MLFLOW_TRACKING_URI"
 
     def __init__(self, config: MetricsConfig, run: RunDir, run_id: str, destination: str | None) -> None:
         self._run_id = run_id

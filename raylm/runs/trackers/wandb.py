@@ -6,7 +6,7 @@ import uuid
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, ClassVar
 
 from raylm.cluster.ray_jobs import make_job_paths_relative
 from raylm.config.metrics import MetricsConfig, WandbConfig
@@ -77,7 +77,7 @@ class WandbTracker:
 class WandbEntry:
     """The `Entry` (results.py) for W&B. Results go to the run's summary, because its history can't go back a step."""
 
-    VARIABLE = "WANDB_ENTITY"
+    VARIABLE: ClassVar[str] = "WANDB_ENTITY"
 
     def __init__(self, config: MetricsConfig, run: RunDir, run_id: str, destination: str | None) -> None:
         _silence_client()
