@@ -1,19 +1,21 @@
 """Forwards logs from training workers and their actors to events.jsonl and the driver's console.
 
 Ray can forward all process output, but it's mostly noise and wouldn't be saved with the run. Instead, log records
-become events, which the driver already reads (console/progress.py).
+become events, which the driver already reads (console/progress.py). The driver's own warnings are saved there too.
 """
 
 import logging
 import os
 import socket
 import warnings
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import TextIO
 
 from raylm.cluster.ray_jobs import make_job_paths_relative
-from raylm.runs.events import Activity, Message, Send
+from raylm.runs.events import Activity, Event, Message, Send, append_event
+from raylm.runs.run_dir import RunDir
+from raylm.storage.urls import redact_secrets
 from raylm.utils.activity import listen_to_activity
 from raylm.utils.display import InternalHandler, details
 from raylm.utils.log_level import choose_log_level
@@ -64,6 +66,36 @@ def log_actor_to_events(send: Send, actor: str) -> None:
     handler = _EventsHandler(send, 0, make_job_paths_relative(actor))
     handler.setLevel(logging.WARNING)
     logging.getLogger("raylm").addHandler(handler)
+
+
+@contextmanager
+def record_driver_warnings() -> Iterator[Callable[[RunDir], None]]:
+    """Within the block, adds raylm's warnings in this process to a run's events.
+
+    Yields a function to call once the run directory is open. Earlier warnings are held until then.
+    """
+    held: list[Event] = []
+    run: RunDir | None = None
+
+    def send(event: Event) -> None:
+        if run is None:
+            held.append(event)
+        else:
+            append_event(run.start if run.start.is_dir() else run.path, event)
+
+    def write_to(opened: RunDir) -> None:
+        nonlocal run
+        run = opened
+        for event in held:
+            send(event)
+
+    handler = _DriverHandler(send, 0)
+    handler.setLevel(logging.WARNING)
+    logging.getLogger("raylm").addHandler(handler)
+    try:
+        yield write_to
+    finally:
+        logging.getLogger("raylm").removeHandler(handler)
 
 
 class WorkerLog:
@@ -120,6 +152,17 @@ class _EventsHandler(InternalHandler):
                 process=_get_process_name(),
             )
             self._send(message)
+
+
+class _DriverHandler(_EventsHandler):
+    def emit(self, record: logging.LogRecord) -> None:
+        has_worker = any(isinstance(handler, _EventsHandler) for handler in logging.root.handlers)
+        if not has_worker:  # a worker in this process sends them itself
+            super().emit(record)
+
+    def format(self, record: logging.LogRecord) -> str:
+        """Unlike workers, the driver sees the credentials in a dataset's URL."""
+        return str(make_job_paths_relative(redact_secrets(super().format(record))))
 
 
 def _is_of_other_package(record: logging.LogRecord) -> bool:

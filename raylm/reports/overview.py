@@ -16,6 +16,7 @@ from raylm.reports.run_evaluation import RunEvaluation, read_run_evaluation
 from raylm.runs.attempts import find_first_comparable_step, read_attempts
 from raylm.runs.control import REQUESTED, TIME_LIMIT
 from raylm.runs.events import Phase, describe_phase, read_events
+from raylm.runs.metrics import JsonLine
 from raylm.runs.resolve import find_exported_step
 from raylm.runs.run_dir import MARKER, RunDir
 from raylm.runs.storage import is_alive, is_working_copy
@@ -24,6 +25,7 @@ from raylm.storage.paths import AnyPath
 from raylm.utils.formatting import format_duration
 
 LAST_PHASES = (Phase.DONE, Phase.STOPPED)
+_MAX_WARNINGS = 50
 _NOISY_METRICS = ("train/loss", "train/accuracy", "train/reward")
 
 
@@ -60,6 +62,7 @@ class RunOverview:
     step: int
     num_steps: int | None
     loss_rise: str = ""
+    warnings: Sequence[str] = ()
 
     @property
     def reports(self) -> set[str]:
@@ -70,9 +73,7 @@ class RunOverview:
 def read_overview(run: RunDir, series: Mapping[str, Series]) -> RunOverview:
     """Returns a run's state and key numbers. Once the run has ended, they describe the model that it exported."""
     run_dir = run.path
-    events = read_events(run_dir)
-    if not events or is_locked(run_dir / MARKER):  # otherwise, a start that was refused has left these events
-        events += read_events(run.start)
+    events = read_current_events(run)
     state = find_state(run_dir, events)
     step = find_last_step(series)
     num_steps = next((event["num_steps"] for event in reversed(events) if "num_steps" in event), None)
@@ -85,7 +86,16 @@ def read_overview(run: RunDir, series: Mapping[str, Series]) -> RunOverview:
     if state.name == "running" and num_steps is not None and step < num_steps and "train/step_s" in series:
         step_s = float(np.median(series["train/step_s"].values[-20:]))
         metrics["time left"] = format_duration((num_steps - step) * step_s)
-    return RunOverview(state, metrics, read_run_evaluation(run), exported_step, step, num_steps, loss_rise)
+    warnings = list(dict.fromkeys(event["warning"] for event in events if "warning" in event))[:_MAX_WARNINGS]
+    return RunOverview(state, metrics, read_run_evaluation(run), exported_step, step, num_steps, loss_rise, warnings)
+
+
+def read_current_events(run: RunDir) -> list[JsonLine]:
+    """Returns a run's events, followed by those of an attempt that's still starting."""
+    events = read_events(run.path)
+    if not events or is_locked(run.path / MARKER):  # otherwise, a start that was refused has left these events
+        events += read_events(run.start)
+    return events
 
 
 def find_state(run_dir: Path, events: Sequence[Mapping[str, Any]]) -> RunState:

@@ -48,7 +48,6 @@ from raylm.utils.formatting import format_duration, quote_argument
 
 NUM_OUTLIERS = 5
 _MAX_EVALUATIONS = 50
-_MAX_WARNINGS = 50
 
 
 def update_run_report(location: str | AnyPath, evaluation: RunEvaluation | None = None) -> str:
@@ -128,7 +127,6 @@ def render_run_details(run: RunDir, *, linked_name: str = "") -> str:
         ended=times[-1] if times else None,
         latest={key: value for line in [*events, *metrics] for key, value in line.items()},
         num_tokens=sum(line.get("train/tokens", 0) for line in metrics),
-        warnings=list(dict.fromkeys(event["warning"] for event in events if "warning" in event))[:_MAX_WARNINGS],
         evaluations=evaluations[-_MAX_EVALUATIONS:],
         has_more_evaluations=len(evaluations) > _MAX_EVALUATIONS,
         evaluation_columns={"step": "step", **{key: key for key in sorted(eval_keys)}},

@@ -1,7 +1,7 @@
 """What happens in a run besides its steps: phases and messages, one per line of events.jsonl.
 
 While workers run, every process sends its events to the supervisor (training/supervisor.py). Before and after that, the
-driver is alone, and appends them itself.
+driver is alone, and appends them itself, as it always does with its own warnings.
 """
 
 import json

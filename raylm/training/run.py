@@ -11,6 +11,7 @@ from raylm.cluster.launchers import check_launcher
 from raylm.cluster.waiting import hold_gpu_node
 from raylm.config.train import TrainConfig
 from raylm.console.progress import watch_run
+from raylm.console.worker_log import record_driver_warnings
 from raylm.data.snapshots.objects import LoadedConfig
 from raylm.runs.control import stop_on_signals
 from raylm.runs.events import Activity, Phase, PhaseStart, append_event
@@ -57,7 +58,7 @@ def run_training(loaded: LoadedConfig[TrainConfig], *, owns_process: bool = Fals
     """
     check_launcher()
     start_time = time.time()
-    with claim_output(loaded.config) as requested:
+    with claim_output(loaded.config) as requested, record_driver_warnings() as write_warnings_to:
         resolved = _check_and_resolve(replace(loaded, config=requested))
         in_process = owns_process and fits_in_process(resolved.config)
         with (
@@ -66,6 +67,7 @@ def run_training(loaded: LoadedConfig[TrainConfig], *, owns_process: bool = Fals
             open_run(resolve_with_tokenizer(resolved), start_time=start_time) as run,
             watch_run(run.dir.path),
         ):
+            write_warnings_to(run.dir)
             resources = find_resources(run.config)
             check_cluster(run.config, run.dir, resources)
             data = prepare_data(  # Ray Data; chooses the steps

@@ -10,7 +10,7 @@ from starlette.exceptions import HTTPException
 from raylm.errors import ColumnsError, RaylmError
 from raylm.serving.middleware.asgi import make_error_body
 from raylm.ui.fine_tuning.fields import LABELS, add_form_labels, add_request_fields, ask_for_columns, ask_for_roles
-from raylm.ui.folder import NotFoundError
+from raylm.ui.folder import InUseError, NotFoundError
 
 _MAX_FAULTS = 10
 
@@ -38,6 +38,8 @@ def _respond_with_error(request: Request, error: RaylmError) -> Response:
         message = ask_for_roles(error) if isinstance(error, ColumnsError) else add_form_labels(message)
     elif request.url.path.startswith("/v1/fine_tuning/"):
         message = ask_for_columns(error) if isinstance(error, ColumnsError) else add_request_fields(message)
+    if isinstance(error, InUseError):
+        return make_error_response(409, message, headers={"x-should-retry": "false"})  # OpenAI's clients retry a 409
     return make_error_response(404 if isinstance(error, NotFoundError) else 400, message)
 
 

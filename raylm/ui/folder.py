@@ -9,6 +9,10 @@ class NotFoundError(RaylmError):
     """The requested run, file, job or model doesn't exist (HTTP 404)."""
 
 
+class InUseError(RaylmError):
+    """A file can't be deleted, because a job still needs it (HTTP 409)."""
+
+
 def locate(folder: Path, name: str) -> Path:
     """Returns the path of an existing subfolder.
 

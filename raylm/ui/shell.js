@@ -80,11 +80,14 @@ async function refresh(signal) {
   }
 }
 
-// Replaces an element, and keeps the scroll positions of its tables.
+// Replaces an element, and keeps the keyboard focus and the scroll positions of its tables.
 function replaceInPlace(element, latest) {
   const listScrollable = root => [root, ...root.querySelectorAll(".scroll")]
   const positions = listScrollable(element).map(({scrollLeft, scrollTop}) => [scrollLeft, scrollTop])
+  const focused = element.querySelector(":focus")
   element.replaceWith(latest)
+  // Only an identical control gets the focus, so that a key meant for Stop can't press Resume.
+  if (focused) [...latest.querySelectorAll(focused.localName)].find(other => other.isEqualNode(focused))?.focus({preventScroll: true})
   listScrollable(latest).forEach((scrollable, index) => scrollable.scrollTo(...positions[index] ?? [0, 0]))
 }
 

@@ -1,10 +1,12 @@
 """Run directories with chosen metrics, written by raylm's own writers."""
 
+import time
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 
-from raylm.config.load import dump_yaml, load_config
+from raylm.config.load import dump_yaml, load_config, read_yaml
 from raylm.config.train import TrainConfig
+from raylm.runs.attempts import Attempt, DatasetRecord, append_attempt
 from raylm.runs.events import (
     Phase,
     PhaseStart,
@@ -33,6 +35,13 @@ def write_run(
         write_metrics(path, step, {"train/loss": loss, "train/step_s": 2.0})
     append_event(path, PhaseStart(last_phase))
     return path
+
+
+def write_attempt(run: Path, data: str) -> None:
+    """Records that a run starts training on a file now."""
+    datasets = [DatasetRecord(data, 1, "")]
+    append_attempt(run, Attempt(0, 0, 100, read_yaml(run / CONFIG_FILE), {}, datasets=datasets, time=time.time()))
+    append_event(run, PhaseStart(Phase.TRAINING, step=0, num_steps=100))
 
 
 def write_job(folder: Path, **fields: object) -> JobFolder:

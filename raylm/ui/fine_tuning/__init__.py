@@ -8,4 +8,5 @@ All state is in the runs folder, so a job does not depend on the server that cre
     RUN_NAME/                       its run directory
 
 routes.py -> jobs.py -> settings.py and checks.py -> launch.py -> runner.py -> `raylm train`.
+job_state.py reads a job's state back from its run.
 """

@@ -16,9 +16,10 @@ from typing import Literal
 
 from pydantic import BaseModel
 
-from raylm.runs.events import EVENTS_FILE, Phase, read_events
+from raylm.runs.events import EVENTS_FILE
 from raylm.runs.metrics import append_line, read_jsonl
 from raylm.runs.run_dir import RunDir
+from raylm.storage.locks import is_locked
 from raylm.stored.reader import Stored
 from raylm.ui.fine_tuning.request import JobRequest
 from raylm.ui.process import read_error, read_tail
@@ -106,9 +107,12 @@ class JobFolder:
         """Returns the run directory, which is in the runs folder: the parent of `.raylm-ui/jobs`."""
         return RunDir(self.path.parents[2] / record.run_name)
 
-    def list_others(self) -> "list[JobFolder]":
-        """Returns the other jobs in the runs folder."""
-        return [folder for folder in list_job_folders(self.path.parent) if folder != self]
+    def has_earlier_job(self) -> bool:
+        """Returns whether a job that was queued before this one is still active."""
+        queued_at = self.read_history().attempt_events[0].time
+        histories = (other.read_history() for other in list_job_folders(self.path.parent) if is_locked(other.lock))
+        # A job without events has just been deleted.
+        return any(other.events and other.attempt_events[0].time < queued_at and not other.end for other in histories)
 
     def read_record(self) -> JobRecord:
         """Returns the content of job.json."""
@@ -123,27 +127,23 @@ class JobFolder:
         event = JobEvent(time=time.time(), phase=phase, error=error, is_ray_job=is_ray_job)
         append_line(self.path / EVENTS_FILE, event.model_dump_json())
 
-    def find_outcome(self, exit_code: int | None) -> tuple[JobState, str]:
-        """Returns the state after the last attempt, and its error message or "".
+    def describe_exit(self, exit_code: int | None) -> JobEvent:
+        """Returns how the last attempt's process exited: `paused` if it did so cleanly, or else `failed`. Only the run
+        knows whether it has succeeded (job_state.py).
 
         Args:
             exit_code: The exit code of `raylm train`; negative for a signal, and None if the runner was killed.
         """
         history = self.read_history()
-        start = history.find("running")
-        events = read_events(self.locate_run(self.read_record()).path)
-        # An earlier end is of another run, which the command line has written into the same directory.
-        phases = {event["phase"] for event in events if start and event["time"] >= start.time}
-        if Phase.DONE in phases:
-            return "succeeded", ""
+        log = self.locate_log(history.attempt)
+        last_sign_of_life = max(history.events[-1].time, log.stat().st_mtime if log.exists() else 0)
         is_terminated = exit_code in (-signal.SIGTERM, 128 + signal.SIGTERM)
-        if exit_code == 0 or Phase.STOPPED in phases or (is_terminated and history.find("stopping", "cancelled")):
-            return "paused", ""  # also after a stop that did not come from the server
-        log = read_tail(self.locate_log(history.attempt))
-        error = read_error("raylm train", exit_code, self.locate_result(history.attempt), log)
+        if exit_code == 0 or (is_terminated and history.find("stopping", "cancelled")):
+            return JobEvent(phase="paused", time=last_sign_of_life)
+        error = read_error("raylm train", exit_code, self.locate_result(history.attempt), read_tail(log))
         if error.kind == "Killed":
             error = replace(error, remedy="Resume the job from its last checkpoint.")
-        return "failed", str(error)
+        return JobEvent(phase="failed", time=last_sign_of_life, error=str(error))
 
 
 def list_job_folders(root: Path) -> list[JobFolder]:

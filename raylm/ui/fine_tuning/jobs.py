@@ -1,30 +1,29 @@
 """Creates, reads, pauses, resumes and cancels jobs. All functions block, and none keeps job state in memory."""
 
 import itertools
+import os
 import re
 import time
 from contextlib import suppress
-from dataclasses import dataclass
 from pathlib import Path
 
 from raylm.config.ui import UiConfig
-from raylm.errors import ClusterError, ConfigError, RunDirError
+from raylm.errors import ClusterError, ConfigError, RunDirError, join_names
 from raylm.models.files.folder import derive_model_name
-from raylm.runs.attempts import read_attempts
+from raylm.runs.attempts import ATTEMPTS_FILE
 from raylm.runs.control import STOP_FILE
-from raylm.runs.run_dir import MARKER, RunDir
+from raylm.runs.run_dir import MARKER
 from raylm.storage.files import write_atomically
 from raylm.storage.locks import is_locked, lock_file
 from raylm.ui.fine_tuning.job_folder import (
     ACTIVE_STATES,
     RECORD_FILE,
-    JobEvent,
     JobFolder,
-    JobHistory,
     JobRecord,
     JobState,
     list_job_folders,
 )
+from raylm.ui.fine_tuning.job_state import FineTuneJob, read_job
 from raylm.ui.fine_tuning.launch import find_ray_job_end, start_process, submit_ray_job
 from raylm.ui.fine_tuning.recipes import list_models
 from raylm.ui.fine_tuning.request import JobRequest
@@ -38,55 +37,13 @@ from raylm.ui.fine_tuning.state_folder import (
     lock_state,
 )
 from raylm.ui.fine_tuning.uploads import UploadStore
-from raylm.ui.folder import NotFoundError
-from raylm.ui.process import read_tail
+from raylm.ui.folder import InUseError, NotFoundError
 
 _ID_PREFIX = "ftjob"
 _RESERVED_NAMES = ("export", "adapter", "best")
 """Names that mean a part of a run or a sweep to other commands."""
 _EXIT_WAIT_S = 10
 """Time for a runner to exit after its last event."""
-
-
-@dataclass(frozen=True, slots=True)
-class FineTuneJob:
-    """A snapshot of a job. `end` is the event that ended its last attempt, or None while the job is active."""
-
-    folder: JobFolder
-    record: JobRecord
-    history: JobHistory
-    end: JobEvent | None
-
-    @property
-    def state(self) -> JobState:
-        """The current state. A cancelled job may still be writing its last checkpoint."""
-        if self.history.find("cancelled"):
-            return "cancelled"
-        if self.end:
-            return self.end.phase
-        if self.history.find("stopping"):
-            return "stopping"
-        return "running" if self.history.find("running") else "queued"
-
-    @property
-    def error(self) -> str:
-        """The error that ended the last attempt, or ""."""
-        return self.end.error if self.end else ""
-
-    @property
-    def run(self) -> RunDir:
-        """The run directory, which is empty until training starts."""
-        return self.folder.locate_run(self.record)
-
-    @property
-    def is_superseded(self) -> bool:
-        """Whether the run was resumed or replaced from the command line after the job ended."""
-        attempts = read_attempts(self.run.path)
-        return bool(self.end and attempts and attempts[-1].time > self.end.time)
-
-    def read_log_lines(self, count: int = 20) -> list[str]:
-        """Returns the last lines of the output of the last attempt."""
-        return read_tail(self.folder.locate_log(self.history.attempt)).splitlines()[-count:]
 
 
 def list_jobs(config: UiConfig) -> list[FineTuneJob]:
@@ -161,10 +118,10 @@ def pause_job(config: UiConfig, job_id: str) -> FineTuneJob:
 
 
 def cancel_job(config: UiConfig, job_id: str) -> FineTuneJob:
-    """Stops a job like `pause_job`, but it cannot be resumed. Raises ConfigError if it has succeeded or failed."""
+    """Stops a job like `pause_job`, but it cannot be resumed. Raises ConfigError if it has succeeded."""
     with lock_state(Path(config.folder)):
         job = find_job(config, job_id)
-        _check_state(job, "cancelled", (*ACTIVE_STATES, "paused", "cancelled"))
+        _check_state(job, "cancelled", (*ACTIVE_STATES, "paused", "failed", "cancelled"))
         if job.state != "cancelled":
             _request_stop(job, "cancelled")
     return find_job(config, job_id)
@@ -175,16 +132,36 @@ def resume_job(config: UiConfig, job_id: str) -> FineTuneJob:
     with lock_state(Path(config.folder)):
         job = find_job(config, job_id)
         _check_state(job, "resumed", ("paused", "failed"))
+        if not job.has_run:
+            raise ConfigError(job_id, f"cannot be resumed. {job.error}", "Create a new job.")
         _start_attempt(config, job.folder, job.record)
     return find_job(config, job_id)
 
 
-def delete_upload(config: UiConfig, file_id: str) -> None:
-    """Deletes an upload, but keeps its rows if a job has used them. Raises NotFoundError if the ID is unknown."""
-    store = UploadStore(Path(config.folder))
-    with lock_state(Path(config.folder)):
-        is_used = any(file_id in folder.read_record().request.file_ids for folder in _list_folders(config))
-        store.delete(store.find(file_id), keep_content=is_used)
+def delete_upload(config: UiConfig, file_id: str) -> list[str]:
+    """Deletes an upload, and returns the names of the runs that have used it, and so keep some or all of its rows.
+
+    Raises:
+        NotFoundError: The ID is unknown.
+        InUseError: A job is training on it, or could resume from it.
+    """
+    folder = Path(config.folder)
+    store = UploadStore(folder)
+    with lock_state(folder):
+        upload = store.find(file_id)
+        users = [job for job in list_jobs(config) if file_id in job.record.request.file_ids and job.needs_files]
+        if users:
+            names = join_names([f"{job.record.id} ({job.record.run_name}, {job.state})" for job in users])
+            raise InUseError(upload.filename, f"is still needed by {names}.", "Cancel or finish each job first.")
+        runs = _find_runs_that_used(folder, file_id)
+        store.delete(upload)
+    return runs
+
+
+def _find_runs_that_used(folder: Path, file_id: str) -> list[str]:
+    """Asks the runs rather than the jobs, since a run may have been renamed, or started from the command line."""
+    files = (file for file in folder.rglob(ATTEMPTS_FILE) if os.access(file, os.R_OK) and has_no_link(file, folder))
+    return sorted(file.parent.relative_to(folder).as_posix() for file in files if file_id.encode() in file.read_bytes())
 
 
 def _locate_jobs(config: UiConfig) -> Path:
@@ -196,25 +173,22 @@ def _list_folders(config: UiConfig) -> list[JobFolder]:
 
 
 def _read_job(config: UiConfig, folder: JobFolder) -> FineTuneJob:
-    record = folder.read_record()
     history = folder.read_history()
     if history.end or is_locked(folder.lock):
-        return FineTuneJob(folder, record, history, history.end)
+        return read_job(folder, history, history.end)
     ray_message: str | None = ""
     if config.cluster_address and history.attempt_events[0].is_ray_job:
         ray_message = None  # without an answer, a job must not become resumable
         with suppress(ClusterError):
             ray_message = find_ray_job_end(folder, history.attempt)
     if ray_message is None:
-        return FineTuneJob(folder, record, history, None)
+        return read_job(folder, history, None)
     if folder.read_history() != history:  # the runner has ended normally after the first read
         return _read_job(config, folder)
-    state, error = folder.find_outcome(exit_code=None)
-    if error and ray_message:
-        error = f"{error} Ray reports: {ray_message}"
-    log = folder.locate_log(history.attempt)
-    last_sign_of_life = max(history.events[-1].time, log.stat().st_mtime if log.exists() else 0)
-    return FineTuneJob(folder, record, history, JobEvent(phase=state, time=last_sign_of_life, error=error))
+    exit_event = folder.describe_exit(exit_code=None)
+    if ray_message:
+        exit_event.error += f" Ray reports: {ray_message}"
+    return read_job(folder, history, exit_event)
 
 
 def _check_state(job: FineTuneJob, action: str, allowed: tuple[str, ...]) -> None:

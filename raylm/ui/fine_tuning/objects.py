@@ -5,7 +5,7 @@ from contextlib import suppress
 from math import isfinite
 from typing import Any, Generic, Literal, TypeVar
 
-from openai.types import FileObject
+from openai.types import FileDeleted, FileObject
 from openai.types.fine_tuning import (
     DpoHyperparameters,
     DpoMethod,
@@ -20,13 +20,14 @@ from pydantic import BaseModel, JsonValue
 
 from raylm.config.objective import ObjectiveConfig
 from raylm.data.tokenization.summary import DATA_SUMMARY
+from raylm.reports.overview import read_current_events
 from raylm.runs.checkpoints.layout import list_checkpoints, parse_checkpoint_step
-from raylm.runs.events import describe_phase, read_events
+from raylm.runs.events import describe_phase
 from raylm.runs.metrics import read_metrics
 from raylm.runs.run_dir import SUMMARY_FILE
 from raylm.ui.fine_tuning.fields import add_request_fields
 from raylm.ui.fine_tuning.job_folder import JobState
-from raylm.ui.fine_tuning.jobs import FineTuneJob
+from raylm.ui.fine_tuning.job_state import FineTuneJob
 from raylm.ui.fine_tuning.request import DpoOptions
 from raylm.ui.fine_tuning.uploads import Upload
 from raylm.ui.folder import NotFoundError
@@ -64,6 +65,13 @@ class JobObject(FineTuningJob):
     """Like `status`, but also `stopping` and `paused`."""
     run: str
     """Name of the run directory."""
+
+
+class DeletedFile(FileDeleted):
+    """OpenAI's confirmation with one more field."""
+
+    runs: list[str]
+    """Names of the run directories that keep some or all of the file's rows."""
 
 
 def paginate(items: Sequence[ItemT], after: str | None, limit: int) -> ObjectList[ItemT]:
@@ -108,7 +116,8 @@ def describe_job(job: FineTuneJob) -> JobObject:
         supervised = SupervisedMethod(hyperparameters=SupervisedHyperparameters(**values))
         method = Method(type="supervised", supervised=supervised)
     has_succeeded = job.state == "succeeded"
-    end = job.history.find("cancelled") or job.end
+    end = job.history.find("cancelled") if job.state == "cancelled" else job.end
+    error = Error(code="training_failed" if job.has_run else "run_not_found", message=add_request_fields(job.error))
     return JobObject(
         id=job.record.id,
         object="fine_tuning.job",
@@ -116,7 +125,7 @@ def describe_job(job: FineTuneJob) -> JobObject:
         finished_at=int(end.time) if end and job.state != "paused" else None,
         status=_STATUSES[job.state],
         state=job.state,
-        error=Error(code="training_failed", message=add_request_fields(job.error)) if job.state == "failed" else None,
+        error=error if job.state == "failed" else None,
         model=request.model,
         fine_tuned_model=job.record.run_name if has_succeeded else None,
         run=job.record.run_name,
@@ -170,13 +179,15 @@ def _select_losses(line: Mapping[str, float]) -> dict[str, float]:
 def _iterate_events(job: FineTuneJob) -> Iterator[tuple[float, FineTuningJobEvent]]:
     """Yields each event with its exact time. Ids are positions in the files, so they stay when the files grow."""
     changes = list(job.history.events)
-    if job.end and not job.history.end:
+    if job.end and job.state != "cancelled" and job.end.phase != changes[-1].phase:  # no runner has recorded it
         changes.append(job.end)
     for index, change in enumerate(changes):
+        if index and changes[index - 1].phase == "cancelled" and change is job.history.end:  # its process exited later
+            continue
         level: _Level = "error" if change.error else "info"
         message = f"Job {change.phase}. {change.error}".strip()
         yield change.time, _build_event(f"job-{index}", change.time, message, level)
-    for index, line in enumerate(event for event in read_events(job.run.path) if "activity" not in event):
+    for index, line in enumerate(event for event in read_current_events(job.run) if "activity" not in event):
         message = line.get("warning") or line.get("info") or describe_phase(line)
         level = "warn" if "warning" in line else "info"
         yield line["time"], _build_event(f"run-{index}", line["time"], message, level)

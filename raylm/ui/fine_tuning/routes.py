@@ -7,7 +7,7 @@ from typing import Annotated, Literal
 from fastapi import APIRouter, Form, HTTPException, Query, Request, UploadFile
 from fastapi.concurrency import run_in_threadpool
 from fastapi.responses import FileResponse
-from openai.types import FileDeleted, FileObject
+from openai.types import FileObject
 from openai.types.fine_tuning import FineTuningJobEvent
 from openai.types.fine_tuning.jobs import FineTuningJobCheckpoint
 from pydantic import BaseModel, ConfigDict
@@ -16,6 +16,7 @@ from raylm.config.ui import UiConfig
 from raylm.serving.middleware.admission import CLIENT_CLOSED_REQUEST
 from raylm.ui.fine_tuning import jobs
 from raylm.ui.fine_tuning.objects import (
+    DeletedFile,
     JobObject,
     ObjectList,
     describe_job,
@@ -74,9 +75,8 @@ def _create_files_router(config: UiConfig) -> APIRouter:
         return FileResponse(store.locate(upload), media_type="application/octet-stream", filename=upload.stored_name)
 
     @router.delete("/{file_id}")
-    def delete_file(file_id: str) -> FileDeleted:
-        jobs.delete_upload(config, file_id)
-        return FileDeleted(id=file_id, deleted=True, object="file")
+    def delete_file(file_id: str) -> DeletedFile:
+        return DeletedFile(id=file_id, deleted=True, object="file", runs=jobs.delete_upload(config, file_id))
 
     return router
 

@@ -14,6 +14,7 @@ from pathlib import Path
 
 from raylm.storage.locks import is_locked, lock_file
 from raylm.ui.fine_tuning.job_folder import JobFolder, JobHistory
+from raylm.ui.fine_tuning.job_state import find_outcome
 from raylm.ui.fine_tuning.state_folder import GPU_LOCK
 from raylm.ui.process import start_command
 
@@ -39,19 +40,8 @@ def main() -> None:
 
 def _wait_for_turn(job: JobFolder) -> None:
     """Waits until earlier jobs have ended and the GPUs are free, or until this one is asked to stop."""
-    queued_at = job.read_history().attempt_events[0].time
-
-    def is_ahead(other: JobFolder) -> bool:
-        history = other.read_history()
-        if not history.events or not is_locked(other.lock):  # its folder was deleted, or it has ended
-            return False
-        return history.attempt_events[0].time < queued_at and not history.end
-
-    for other in job.list_others():
-        while is_ahead(other) and not _should_stop(job.read_history()):
-            time.sleep(_POLL_S)
     gpu_lock = job.locate_run(job.read_record()).path.parent / GPU_LOCK
-    while is_locked(gpu_lock) and not _should_stop(job.read_history()):
+    while (job.has_earlier_job() or is_locked(gpu_lock)) and not _should_stop(job.read_history()):
         time.sleep(_POLL_S)
 
 
@@ -61,9 +51,9 @@ def _run_attempt(job: JobFolder, attempt: int, lock: int) -> int:
     if history.attempt != attempt or history.end:  # a Ray job that starts after its attempt has counted as failed
         return 0
     exit_code = 0 if _should_stop(history) else _train(job, attempt, lock)
-    state, error = job.find_outcome(exit_code)
-    job.append(state, error=error)
-    return exit_code if state == "failed" else 0
+    end = find_outcome(job.locate_run(job.read_record()), job.read_history(), job.describe_exit(exit_code))
+    job.append(end.phase, error=end.error)
+    return exit_code if end.phase == "failed" else 0
 
 
 def _train(job: JobFolder, attempt: int, lock: int) -> int:

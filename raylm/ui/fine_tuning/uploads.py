@@ -94,11 +94,10 @@ class UploadStore:
         """Returns the path of the content."""
         return self._root / upload.id / upload.stored_name
 
-    def delete(self, upload: Upload, *, keep_content: bool) -> None:
-        """Removes an upload from the API. Set `keep_content` if a run still needs its rows to resume or for display."""
+    def delete(self, upload: Upload) -> None:
+        """Deletes an upload and its content."""
+        shutil.rmtree(self.locate(upload).parent)
         self._locate_record(upload.id).unlink()
-        if not keep_content:
-            shutil.rmtree(self.locate(upload).parent)
 
     def replace_path(self, text: str, upload: Upload) -> str:
         """Returns a message with the name of an upload in place of its path. Advice has relative paths."""

@@ -21,7 +21,8 @@ from raylm.evaluation.comparison.statistics import MIN_ROWS
 from raylm.optim.registry import OPTIMIZERS
 from raylm.reports.pages.render import render
 from raylm.ui.fine_tuning.fields import LABELS, add_form_labels
-from raylm.ui.fine_tuning.jobs import FineTuneJob, choose_run_dir, find_job
+from raylm.ui.fine_tuning.job_state import FineTuneJob
+from raylm.ui.fine_tuning.jobs import choose_run_dir, find_job
 from raylm.ui.fine_tuning.recipes import (
     DEFAULT_RECIPE,
     LORA_RECIPES,

@@ -1,7 +1,6 @@
 """The routes below /views that show runs, comparisons, the rows of a step, sweeps and evaluations."""
 
 import time
-from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Annotated
@@ -12,7 +11,7 @@ from fastapi.responses import HTMLResponse, Response
 from pydantic_core import to_json
 
 from raylm.config.ui import UiConfig
-from raylm.errors import ConfigError, RaylmError, RunDirError
+from raylm.errors import ConfigError, RaylmError
 from raylm.evaluation.display.page import TEMPLATE, read_evaluation_report
 from raylm.models.files.folder import derive_model_name
 from raylm.reports.curves import build_panels
@@ -27,7 +26,8 @@ from raylm.tuning.sweep_dir import SWEEP_FILE
 from raylm.ui.commands.manager import CommandManager
 from raylm.ui.fine_tuning.checks import IMPORT_LOCK
 from raylm.ui.fine_tuning.fields import add_form_labels
-from raylm.ui.fine_tuning.jobs import FineTuneJob, find_job_of_run, list_jobs
+from raylm.ui.fine_tuning.job_state import FineTuneJob
+from raylm.ui.fine_tuning.jobs import find_job_of_run, list_jobs
 from raylm.ui.fine_tuning.state_folder import has_no_link
 from raylm.ui.folder import locate
 from raylm.ui.views.catalog import Catalog, read_version
@@ -63,15 +63,17 @@ def create_router(config: UiConfig, commands: CommandManager) -> APIRouter:
                     sweeps.append(read_sweep(catalog, name))
             except (RaylmError, OSError) as error:
                 problems.append(str(error))
-        runs.sort(key=lambda named: named[1].date, reverse=True)
         evaluations.sort(key=lambda evaluation: evaluation.time or 0, reverse=True)
-        jobs = {job.record.run_name: job for job in list_jobs(config) if _is_shown(job)}
+        jobs = {job.record.run_name: job for job in list_jobs(config) if job.has_run}
+        dates = {name: _format_date(job.record.created_at) for name, job in jobs.items()}
+        dates |= {name: run.date for name, run in runs}
         return render(
             "ui/views/runs.html.jinja",
             config=config,
             commands=commands,
             runs=dict(runs),
             jobs=jobs,
+            dates=dates,
             name_job_state=name_job_state,
             sweeps=sweeps,
             evaluations=evaluations,
@@ -82,7 +84,7 @@ def create_router(config: UiConfig, commands: CommandManager) -> APIRouter:
     @router.get("/run")
     def show_run(name: str) -> str:
         job = find_job_of_run(config, name)
-        if job and not _is_shown(job):
+        if job and not job.has_run:
             job = None
         has_files = job is None or (job.run.path / MARKER).is_file()
         path = catalog.locate("run", name) if has_files else locate(catalog.folder, name)
@@ -156,10 +158,8 @@ def name_job_state(job: FineTuneJob) -> str:
     return {"succeeded": "done", "paused": "stopped"}.get(job.state, job.state)
 
 
-def _is_shown(job: FineTuneJob) -> bool:
-    with suppress(RunDirError):  # a run of another version of raylm, whose view reports this
-        return job.run.path.is_dir() and not job.is_superseded
-    return False
+def _format_date(unix_time: float) -> str:
+    return time.strftime("%Y-%m-%d %H:%M", time.localtime(unix_time))
 
 
 def _limit(names: list[str]) -> list[str]:
@@ -175,12 +175,12 @@ def _combine_states(job: FineTuneJob, run: RunState) -> RunState:
         return RunState(name, run.phase if run.name in ("running", "done") else Phase.STARTING)
     if name == "failed":
         return RunState(name, run.phase, add_form_labels(job.error))
-    return RunState(name, name)
+    return run if run.name == name else RunState(name, name)
 
 
 def _read_run_log(run_dir: Path, job: FineTuneJob | None) -> str:
     """Returns the end of a job's output. Other runs wrote their output to a terminal, so they show their events."""
-    if job and has_no_link(job.folder.locate_log(job.history.attempt), job.run.path.parent):
+    if job and not job.continued_at and has_no_link(job.folder.locate_log(job.history.attempt), job.run.path.parent):
         return "\n".join(job.read_log_lines(_MAX_LINES))
     lines = []
     for event in read_events(run_dir)[-_MAX_LINES:]:

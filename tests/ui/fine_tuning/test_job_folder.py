@@ -10,9 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from raylm.config.load import read_yaml
 from raylm.errors import ErrorReport
-from raylm.runs.attempts import Attempt, append_attempt
 from raylm.runs.events import (
     Phase,
     PhaseStart,
@@ -20,6 +18,7 @@ from raylm.runs.events import (
 )
 from raylm.storage.locks import lock_file
 from raylm.ui.fine_tuning.job_folder import JobFolder
+from raylm.ui.fine_tuning.job_state import find_outcome
 from tests.reports.pages.parsing import Page
 from tests.ui.api import open_api
 from tests.ui.folders import write_job, write_run
@@ -29,6 +28,11 @@ from tests.ui.folders import write_job, write_run
 def job(tmp_path: Path) -> JobFolder:
     """A queued job of the run `mine`."""
     return write_job(tmp_path)
+
+
+def read_outcome(job: JobFolder, exit_code: int | None) -> tuple[str, str]:
+    end = find_outcome(job.locate_run(job.read_record()), job.read_history(), job.describe_exit(exit_code))
+    return end.phase, end.error
 
 
 @pytest.mark.parametrize(
@@ -56,7 +60,7 @@ def test_only_a_clean_stop_is_a_pause(
     if is_stopping:
         job.append("stopping")
     job.locate_log(1).write_text(log)
-    outcome, message = job.find_outcome(exit_code)
+    outcome, message = read_outcome(job, exit_code)
     assert (outcome, bool(message)) == (state, bool(error))
     assert error in message
 
@@ -64,10 +68,11 @@ def test_only_a_clean_stop_is_a_pause(
 def test_a_stop_by_someone_elses_signal_is_a_pause(job: JobFolder, tmp_path: Path) -> None:
     job.append("running")
     write_run(tmp_path / "mine", [1], last_phase="stopped")
-    assert job.find_outcome(130) == job.find_outcome(143) == ("paused", "")
+    assert read_outcome(job, 130) == read_outcome(job, 143) == ("paused", "")
+    time.sleep(0.002)
     for phase in ("paused", "queued", "running"):
         job.append(phase)
-    assert job.find_outcome(143)[0] == "failed"  # that stop ended the previous attempt
+    assert read_outcome(job, 143)[0] == "failed"  # that stop ended the previous attempt
 
 
 def test_another_run_in_the_directory_is_no_success(job: JobFolder, tmp_path: Path) -> None:
@@ -76,9 +81,9 @@ def test_another_run_in_the_directory_is_no_success(job: JobFolder, tmp_path: Pa
     job.append("running")
     error = ErrorReport("RunDirError", "mine", "contains another run.")
     job.locate_result(1).write_text(f"a library's line\n7\n{json.dumps({'error': asdict(error)})}\n")
-    assert job.find_outcome(2) == ("failed", "mine: contains another run.")
+    assert read_outcome(job, 2) == ("failed", "mine: contains another run.")
     append_event(run, PhaseStart(Phase.DONE))
-    assert job.find_outcome(None) == ("succeeded", "")
+    assert read_outcome(job, None) == ("succeeded", "")
 
 
 def test_a_job_shows_its_log_and_its_error(job: JobFolder, tmp_path: Path) -> None:
@@ -96,26 +101,6 @@ def test_a_job_shows_its_log_and_its_error(job: JobFolder, tmp_path: Path) -> No
         failed = Page(api.http.get("/views/run?name=mine").text).text
         assert "a.csv: is <bad>. Fix it, or set data.system. In the form, data.system is “System prompt”." in failed
         assert log.read_text() in failed
-
-
-def test_the_page_shows_the_job_until_the_command_line_continues_its_run(job: JobFolder, tmp_path: Path) -> None:
-    with open_api(tmp_path) as api:
-
-        def read_states() -> tuple[str, list[str]]:
-            """Returns the state in the list, and the first words of the run's page."""
-            listed = Page(api.http.get("/views/runs").text).tables[0][1][2]
-            return listed, Page(api.http.get("/views/run?name=mine").text).text.split()[1:3]
-
-        (tmp_path / "mine").mkdir()
-        with lock_file(job.lock):
-            assert read_states() == ("queued", ["queued", "Stop"])
-        (tmp_path / "mine").rmdir()
-        run = write_run(tmp_path / "mine", [1], last_phase="stopped")
-        job.append("paused")
-        assert read_states() == ("stopped", ["stopped", "Resume"])
-        append_attempt(run, Attempt(1, 1, 100, read_yaml(run / "config.yaml"), {}, time=time.time() + 1))
-        append_event(run, PhaseStart(Phase.DONE))
-        assert read_states() == ("done", ["done", "base"])
 
 
 def test_the_runner_records_the_error_of_the_command(job: JobFolder) -> None:

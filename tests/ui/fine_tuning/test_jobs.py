@@ -88,14 +88,15 @@ def test_a_queued_job_starts_when_the_previous_training_is_killed(tmp_path: Path
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-def test_a_job_survives_a_pause_a_restart_and_the_deletion_of_its_file(tmp_path: Path, tiny_model_dir: Path) -> None:
+def test_a_job_survives_a_pause_and_a_restart_and_outlives_its_file(
+    tmp_path: Path, tiny_model_dir: Path
+) -> None:
     with open_api(tmp_path, tiny_model_dir) as api:
         file_id = api.upload(make_chats(40))
         job = api.create(file_id, suffix="mine", max_steps=400, validation_file=api.upload(make_chats(2)))
         wait_until(lambda: len(read_metrics(tmp_path / "mine")) > 3 or find_job(api.config, job.id).end, "a step")
         api.client.fine_tuning.jobs.pause(job.id)
         api.wait_for(job.id, "paused")
-        api.client.files.delete(file_id)
 
         api = connect(api.config)
         jobs = api.client.fine_tuning.jobs
@@ -111,4 +112,5 @@ def test_a_job_survives_a_pause_a_restart_and_the_deletion_of_its_file(tmp_path:
         assert (tmp_path / "mine/adapter/adapter_config.json").is_file()
         events = [event.data for event in jobs.list_events(job.id, limit=100) if event.type == "metrics"]
         assert [data["step"] for data in events if "train_loss" in data] == list(range(400, 0, -1))
+        assert api.client.files.delete(file_id).runs == ["mine"]
         assert "What follows" in raylm.explain(tmp_path / "mine", step=1)[0].text
