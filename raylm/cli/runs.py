@@ -70,6 +70,7 @@ def add(commands: Commands) -> None:
         "--of", action=StoreOnce, metavar="MODEL", help="find the run that produced this model or adapter folder"
     )
     runs.add_argument("--settings", action="store_true", help="also list the settings that differ between runs")
+    runs.add_argument("--sizes", action="store_true", help="also show the disk space that the runs and the cache take")
     report = add_command(
         commands, "report", _write_report, "write a run's report.html, even while it's training", "runs/mine"
     )
@@ -167,6 +168,7 @@ def _list_runs(options: Namespace) -> None:
         format_runs_table,
         summarize_runs,
     )
+    from raylm.reports.sizes import format_size, measure_caches, measure_run
 
     folder = parse_as_given(options.folder)
     if options.of:
@@ -178,10 +180,18 @@ def _list_runs(options: Namespace) -> None:
     summaries = summarize_runs(folder, sort=options.sort)
     compares = options.json or options.settings
     differences = compare_runs([parse_path(summary.run_dir) for summary in summaries]) if compares else {}
+    sizes = {run.run: measure_run(parse_path(run.run_dir)) for run in summaries} if options.sizes else {}
+    caches = measure_caches(folder) if options.sizes else {}
     if options.json:
-        show(json.dumps({"runs": [dataclasses.asdict(run) for run in summaries], "differences": differences}))
+        listing = {"runs": summaries, "differences": differences}
+        measured = {"sizes": sizes, "cache_bytes": caches} if options.sizes else {}
+        show(json.dumps({**listing, **measured}, default=dataclasses.asdict))
         return
-    show(*format_runs_table(summaries))
+    show(*format_runs_table(summaries, sizes))
+    if options.sizes:
+        show("", f"runs   {format_size(sum(size.total_bytes for size in sizes.values()))}")
+        for location, num_bytes in caches.items():
+            show(f"cache  {format_size(num_bytes)} in {shorten_paths(location)}")
     if options.settings:
         names = [summary.run for summary in summaries]
         lines = format_differences(names, differences)

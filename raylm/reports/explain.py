@@ -1,6 +1,6 @@
 """`raylm explain`: shows the examples in a step, the steps that used a row, and the rows with high loss.
 
-Needs the run directory and the data files, but no Ray and no model.
+Needs the run directory, and the files of any dataset that the run didn't keep, but no Ray and no model.
 """
 
 import json
@@ -18,7 +18,6 @@ import numpy as np
 
 from raylm.config.objective import PAIRS
 from raylm.config.train import TrainConfig
-from raylm.data.dataset import FileDataset, Use, open_dataset
 from raylm.data.detection.resolve import name_files
 from raylm.data.inspection.preview import Span, decode_tokens, format_spans, join_spans
 from raylm.data.streaming.index import PieceSource
@@ -26,6 +25,7 @@ from raylm.data.tokenization.source import TokenizerSource
 from raylm.errors import DataError, RunDirError
 from raylm.models.files.folder import resolve_model_folder
 from raylm.runs.attempts import DatasetRecord, read_attempts
+from raylm.runs.kept_rows import TrainingRows, open_training_rows
 from raylm.runs.metrics import read_metrics
 from raylm.runs.row_log import (
     find_outlier_rows,
@@ -133,7 +133,7 @@ def _explain_rows(
         outliers = find_outlier_rows(run, count)
         chosen = np.array([outlier.record for outlier in outliers])
         copies = [outlier.copies for outlier in outliers]
-    spans_by_row = _read_spans(config, paths, chosen["row"], read_attempts(run.store)[-1].datasets)
+    spans_by_row = _read_spans(run, config, paths, chosen["row"])
     explained = []
     for record, name, num_copies in zip(chosen, format_row_names(run, chosen["row"]), copies, strict=False):
         spans = spans_by_row.get(record["row"].tobytes(), [_CHANGED])
@@ -142,22 +142,21 @@ def _explain_rows(
     return explained
 
 
-def _read_spans(
-    config: TrainConfig, paths: Sequence[str], rows: np.ndarray, trained: Sequence[DatasetRecord]
-) -> dict[bytes, list[Span]]:
+def _read_spans(run: RunDir, config: TrainConfig, paths: Sequence[str], rows: np.ndarray) -> dict[bytes, list[Span]]:
     """Reads and tokenizes rows again. Returns their texts by their records, if their tokens or the whole dataset's text
     are still the same."""
     model = config.model
     source = TokenizerSource(
         resolve_model_folder(model.path), model.path, model.revision, model.trust_remote_code, model.image_processor
     )
-    dataset = open_dataset(config.data.train, Use.EXAMPLES, "data.train", config=config.data, model=source)
+    trained = open_training_rows(run, config, source, "data.train")
+    dataset = trained.dataset
     texts = dict[bytes, list[Span]]()
-    has_same_text = cache(partial(_has_same_text, dataset, trained))
+    has_same_text = cache(partial(_has_same_text, trained, read_attempts(run.path)[-1].datasets))
     names = list(name_files(dataset.files))
     for number, name in enumerate(names):
         wanted = rows[[_is_same_file(paths[file_number], name, names) for file_number in rows["file"]]]
-        raw_rows = dataset.read_raw_rows(number, set(wanted["index"].tolist()))
+        raw_rows = trained.read_raw_rows(number, set(wanted["index"].tolist()))
         for line in dataset.tokenize((number, raw) for raw in raw_rows).to_pylist():
             for origin in wanted[wanted["index"] == line["index"]]:
                 if origin["digest"] == line["digest"] % 2**32 or (origin.tobytes() not in texts and has_same_text()):
@@ -165,11 +164,15 @@ def _read_spans(
     return texts
 
 
-def _has_same_text(dataset: FileDataset, trained: Sequence[DatasetRecord]) -> bool:
+def _has_same_text(trained: TrainingRows, recorded: Sequence[DatasetRecord]) -> bool:
+    dataset = trained.dataset
     with tempfile.TemporaryDirectory() as scratch:  # a stranger's run mustn't choose where the rows are copied
         source = PieceSource(dataset.files, dataset.config.replace({"cache": False}), Path(scratch))
-        pieces = source.list_pieces(may_use_ray=False)
-    return all(source.digest_source(pieces, index).startswith(one.digest or "?") for index, one in enumerate(trained))
+        pieces = source.list_pieces(may_use_ray=False, kept=trained.kept)
+    return all(
+        index in trained.digests or source.digest_source(pieces, index).startswith(one.digest or "?")
+        for index, one in enumerate(recorded)
+    )
 
 
 def _is_same_file(recorded: str, path: str, paths: Sequence[str]) -> bool:

@@ -1,10 +1,11 @@
 """`raylm runs`: lists the runs in a folder and the settings that differ between them."""
 
 import time
+from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, fields
-from itertools import takewhile
+from dataclasses import astuple, dataclass, fields
+from itertools import takewhile, zip_longest
 from pathlib import Path, PurePath
 from typing import Any
 
@@ -17,6 +18,8 @@ from raylm.models.files.export_record import read_record
 from raylm.models.files.folder import derive_model_name
 from raylm.reports.curves import read_series
 from raylm.reports.overview import LAST_PHASES, RunState, cut_at_export, find_last_step, find_state, select_latest
+from raylm.reports.sizes import RunSize, format_size
+from raylm.runs.attempts import read_attempts
 from raylm.runs.events import EVENTS_FILE, read_events, read_start_time
 from raylm.runs.metrics import METRICS_FILE
 from raylm.runs.run_dir import ALIVE_FILE, CONFIG_FILE, FAILURE_FILE
@@ -26,6 +29,7 @@ from raylm.storage.paths import AnyPath, to_location
 from raylm.storage.urls import hide_secrets
 from raylm.stored.edits import find_key
 from raylm.utils.formatting import align_columns, format_value
+from raylm.utils.keys import compute_key
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,6 +50,8 @@ class RunSummary:
     objective: str
     data: str
     """Name of the first training dataset, and the number of others: `tickets.csv +2`."""
+    data_digest: str | None
+    """Digest of the training data's content, which tells two versions of a file apart. None if it's unknown."""
     model: str
     """The base model."""
     step: int
@@ -71,6 +77,7 @@ SORT_KEYS = tuple(field.name for field in fields(RunSummary))
 # With these column widths, lines have at most 110 characters for usual names.
 _MAX_DATA_WIDTH = 16
 _MAX_MODEL_WIDTH = 21
+_DIGEST_LENGTH = 6
 _RESULTS = ("reward", "accuracy", "loss")
 """A run's result is the first of these that it has."""
 _SUMMARY_METRICS = (
@@ -160,11 +167,12 @@ def compare_runs(runs: Sequence[AnyPath]) -> dict[str, list[Any]]:
     """Returns the settings in which runs differ, hyperparameters first: dotted key -> one value per run.
 
     A section such as `lora` is only compared between the runs that use it, so its defaults don't bury the rest.
+    Datasets whose content differs are listed with their digests, as `data.train.0 (rows)`.
     """
     configs = [_dump_settings(_read_settings(run)) for run in runs]
     trees = [flatten(config) for config in configs]
     differences = {}
-    for key in sorted({key for tree in trees for key in tree} - {"run.output"}, key=_rank_setting):
+    for key in {key for tree in trees for key in tree} - {"run.output"}:
         values = [tree.get(key) for tree in trees]
         compared = values
         section = key.partition(".")[0]
@@ -172,7 +180,26 @@ def compare_runs(runs: Sequence[AnyPath]) -> dict[str, list[Any]]:
             compared = [value for value, config in zip(values, configs, strict=True) if config.get(section)]
         if any(value != compared[0] for value in compared):
             differences[key] = values
-    return differences
+    for index, digests in enumerate(zip_longest(*map(_read_digests, runs))):
+        if len(set(filter(None, digests))) > 1:
+            differences[f"data.train.{index} (rows)"] = [digest or None for digest in digests]
+    return {key: differences[key] for key in sorted(differences, key=_rank_setting)}
+
+
+def _read_digests(run: AnyPath) -> list[str]:
+    """Returns the short digest of each training dataset, if the run has recorded them in a readable format."""
+    try:
+        attempts = read_attempts(run)
+    except RunDirError:
+        return []
+    return [dataset.digest[:_DIGEST_LENGTH] for attempt in attempts[-1:] for dataset in attempt.datasets]
+
+
+def _digest_data(run: AnyPath) -> str | None:
+    digests = _read_digests(run)
+    if not digests or not all(digests):
+        return None
+    return digests[0] if len(digests) == 1 else compute_key(digests)[:_DIGEST_LENGTH]
 
 
 def _rank_setting(key: str) -> tuple[int, str]:
@@ -184,20 +211,36 @@ def _dump_settings(config: TrainConfig) -> dict[str, Any]:
     return config.model_dump(mode="json") | sections
 
 
-def format_runs_table(summaries: Sequence[RunSummary]) -> list[str]:
-    """Returns the table as aligned lines of text, with a header."""
+def format_runs_table(summaries: Sequence[RunSummary], sizes: Mapping[str, RunSize] | None = None) -> list[str]:
+    """Returns the table as aligned lines of text, with a header. A dataset's name is followed by its digest if another
+    run has different rows under that name.
+
+    Args:
+        sizes: Each run's size, by its name. They add three columns.
+    """
+    versions = defaultdict[str, set[str]](set)
+    for run in summaries:
+        if run.data_digest:
+            versions[run.data].add(run.data_digest)
+
+    def name_data(run: RunSummary) -> str:
+        name = _shorten(run.data, _MAX_DATA_WIDTH)
+        return f"{name}@{run.data_digest}" if run.data_digest and len(versions[run.data]) > 1 else name
+
     rows = [
         [
             run.date[:10],
             run.objective,
-            _shorten(run.data, _MAX_DATA_WIDTH),
+            name_data(run),
             _shorten(run.model_name, _MAX_MODEL_WIDTH),
             run.result,
+            *(map(format_size, astuple(sizes[run.run])) if sizes else ()),
             _describe_location(run),
         ]
         for run in summaries
     ]
-    return align_columns([["date", "objective", "data", "base model", "result", "model"], *rows])
+    size_columns = ["size", "checkpoints", "export"] if sizes else []
+    return align_columns([["date", "objective", "data", "base model", "result", *size_columns, "model"], *rows])
 
 
 def _describe_location(run: RunSummary) -> str:
@@ -251,6 +294,7 @@ def summarize_run(run: AnyPath, folder: AnyPath) -> RunSummary:
         method=config.training.method,
         objective=config.objective.name,
         data=f"{names[0]} +{len(names) - 1}" if len(names) > 1 else "".join(names),
+        data_digest=_digest_data(run),
         model=config.model.path,
         step=find_last_step(series),
         train_loss=metrics.get("train/loss"),

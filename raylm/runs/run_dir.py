@@ -152,7 +152,7 @@ class RunDir:
 
     @property
     def snapshots(self) -> SnapshotFolder:
-        """Folder with the snapshots of datasets that were Python objects (training/snapshots.py)."""
+        """Folder with the snapshots of Python objects (training/snapshots.py) and small files (kept_rows.py)."""
         return SnapshotFolder(self.store / SNAPSHOTS_FOLDER)
 
     def find_snapshots(self, config: TrainConfig) -> TrainConfig:
@@ -447,6 +447,7 @@ def begin_run(config: TrainConfig, run: RunDir) -> None:
             delete_run(place, keep=_NEEDED_BY_START)
     if not read_attempts(run.path):  # no earlier attempt needs a snapshot
         _delete_unread_snapshots(config, run)
+    run.snapshots.delete_kept_rows()  # each attempt keeps its own
     outdated = [run.path / name for name in (STOP_FILE, REJECTED_FILE)]  # each attempt lists these rows
     for file in (run.failure, run.stuck, run.stepped, *outdated):
         file.unlink(missing_ok=True)

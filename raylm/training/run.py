@@ -14,6 +14,7 @@ from raylm.console.progress import watch_run
 from raylm.data.snapshots.objects import LoadedConfig
 from raylm.runs.control import stop_on_signals
 from raylm.runs.events import Activity, Phase, PhaseStart, append_event
+from raylm.runs.kept_rows import keep_rows
 from raylm.runs.naming import claim_output
 from raylm.runs.run_dir import record_locations
 from raylm.runs.storage import keep_history_stored
@@ -133,7 +134,8 @@ def launch(
                 train = CompileFallback(train, channel.send)
             return train_with_fallback(train, job, fallback, channel.send) if fallback else train(job)
 
-    result = start(keep_precision(run.config, machines, job.start_from), job)
+    with keep_rows(run.dir, data.dataset):
+        result = start(keep_precision(run.config, machines, job.start_from), job)
     if not result.unfit_precisions:
         return result
     job = replace(job, unfit_precisions=result.unfit_precisions)

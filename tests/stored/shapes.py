@@ -16,6 +16,7 @@ from raylm.config.train import TrainConfig
 from raylm.optim.registry import OPTIMIZERS
 from raylm.rollouts.collector import ROLLOUT_SCHEMA
 from raylm.runs.events import Event
+from raylm.runs.kept_rows import KEPT_SCHEMA
 from raylm.runs.metrics import METRIC_NAMES
 from raylm.runs.row_log import TRAINED
 from raylm.stored.changes import CHANGES
@@ -47,6 +48,7 @@ def list_shapes():
     shapes["metrics"] = dict.fromkeys(METRIC_NAMES, "number")
     shapes["row log"] = {"record": str(TRAINED)}
     shapes["rollouts"] = {field.name: str(field.type) for field in ROLLOUT_SCHEMA}
+    shapes["kept rows"] = {field.name: str(field.type) for field in KEPT_SCHEMA}
     return shapes
 
 

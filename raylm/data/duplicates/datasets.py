@@ -56,10 +56,10 @@ class SignedRows:
 class DatasetTexts:
     """The well-formed rows of one or more datasets. All methods raise DataError if a file has changed."""
 
-    def __init__(self, source: PieceSource) -> None:
+    def __init__(self, source: PieceSource, pieces: list[DataPiece]) -> None:
         self._source = source
         self.files = source.files
-        self.pieces = source.list_pieces()
+        self.pieces = pieces
         self._selected: dict[DataPiece, int] | None = None
         """Piece -> a bit for each of its rows, counted from `first_index`."""
         self._excluded = np.zeros(0, np.uint64)

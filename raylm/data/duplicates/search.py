@@ -21,6 +21,7 @@ from raylm.data.duplicates.datasets import DatasetTexts, SignedRows
 from raylm.data.duplicates.minhash import NO_MATCH, compute_signatures, find_first_bands, find_matches
 from raylm.data.duplicates.texts import ComparedRow
 from raylm.data.duplicates.words import RowHashes, find_frequent, find_shared_text, remove_shared_start
+from raylm.data.files.readers import RawRow
 from raylm.data.streaming.index import PieceSource
 from raylm.data.tokenization.raw_tables import BATCH_ROWS
 from raylm.errors import RaylmError
@@ -167,11 +168,14 @@ class DuplicateSearch:
 
 
 @contextmanager
-def open_texts(dataset: FileDataset, *, address: str | None = None) -> Iterator[DatasetTexts]:
+def open_texts(
+    dataset: FileDataset, *, address: str | None = None, kept: Mapping[int, Sequence[RawRow]] | None = None
+) -> Iterator[DatasetTexts]:
     """Yields the rows that training would read.
 
     Args:
         address: The Ray cluster, used only for large datasets.
+        kept: See `PieceSource.list_pieces`.
 
     Raises:
         DataError: The data can't be read or used.
@@ -181,7 +185,8 @@ def open_texts(dataset: FileDataset, *, address: str | None = None) -> Iterator[
         tempfile.TemporaryDirectory(prefix="raylm-rows-") as scratch,
         connect_when_needed(address),
     ):
-        yield DatasetTexts(PieceSource(dataset.files, dataset.config, Path(scratch)))
+        source = PieceSource(dataset.files, dataset.config, Path(scratch))
+        yield DatasetTexts(source, source.list_pieces(kept=kept))
 
 
 def _find_overlap(signatures: np.ndarray, digests: np.ndarray, signed: SignedRows) -> _Overlap:

@@ -67,16 +67,21 @@ class ComparedRow:
 
 
 def read_row_text(raw: RawRow, file: SourceFile, role_map: Mapping[str, str]) -> RowText | None:
-    """Returns a row's texts, or None if it's malformed. Any format works, and the completion is optional."""
+    """Returns a row's texts, or None if it's malformed."""
+    row = parse_compared_row(raw, file, role_map)
+    return _extract_text(row, file.image_folder or file.path) if row else None
+
+
+def parse_compared_row(raw: RawRow, file: SourceFile, role_map: Mapping[str, str]) -> ParsedRow | None:
+    """Returns a row's content, or None if it's malformed. Any format works, and the completion is optional."""
     if raw.text is None:
         return None
     format_name = choose_prompt_format(file.format, raw.format, file.columns)
     try:
         loaded = load_row(raw.text, plain=file.options.plain)
-        row = parse_prompt_row(rename_columns(loaded, file.columns, file.aliases), format_name, role_map)
+        return parse_prompt_row(rename_columns(loaded, file.columns, file.aliases), format_name, role_map)
     except (RowProblem, RecursionError, ValueError, TypeError, LookupError, AttributeError):
         return None  # the commands that use the row report its problem
-    return _extract_text(row, file.image_folder or file.path)
 
 
 def read_compared_row(number: int, raw: RawRow, file: SourceFile, role_map: Mapping[str, str]) -> ComparedRow | None:

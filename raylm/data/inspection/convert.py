@@ -80,7 +80,7 @@ def format_standalone_rows(rows: pa.Table, files: Sequence[SourceFile], role_map
     for raw in rows.to_pylist():
         file = files[raw["file"]]
         row = parse_text(raw["text"], raw["format"], file, role_map)
-        lines.append(dump_json(_to_standalone_object(row, file.path)) + "\n")
+        lines.append(dump_json(to_standalone_object(row, file.path)) + "\n")
     return "".join(lines)
 
 
@@ -128,7 +128,10 @@ def to_openai_format(messages: Sequence[Mapping[str, Any]]) -> list[dict[str, An
     return converted
 
 
-def _to_standalone_object(row: ParsedRow, path: str) -> dict[str, Any]:
+def to_standalone_object(row: ParsedRow, path: str) -> dict[str, Any]:
+    """Returns a row of the file at `path` in a form that needs no dataset settings, without its unused columns."""
+    if row.kind == "kto":
+        return {**row.fields, "prompt": _restore_text_prompt(row, row.fields["prompt"])}
     if classify_row(row) == PAIRS:
         return _to_pair_object(row, path)
     if row.kind == "tokens":
@@ -137,8 +140,6 @@ def _to_standalone_object(row: ParsedRow, path: str) -> dict[str, Any]:
         return {**row.fields, "messages": [_locate_images(message, path) for message in row.fields["messages"]]}
     if row.kind == "conversation" and (texts := row.find_prompt_and_completion()):
         return {"question": texts[0], "answer": texts[1]}  # unlike a message, it may already have the chat template
-    if row.kind not in _CONVERTED_KINDS:
-        raise _explain_unconverted(row, path)
     return _to_json_object(row)
 
 
@@ -147,9 +148,14 @@ def _to_pair_object(row: ParsedRow, path: str) -> dict[str, Any]:
     prompt = row.fields.get("prompt") or [{"role": "user", "content": row.fields["input"]}]
     for key, messages in zip(("prompt", "chosen", "rejected"), (prompt, *select_pair(row)), strict=True):
         pair[key] = [_locate_images(message, path) for message in messages]
-    if row.has_text_prompt and prompt == [{"role": "user", "content": prompt[0]["content"]}]:
-        pair["prompt"] = prompt[0]["content"]  # it may already have the chat template
-    return pair
+    return {**pair, "prompt": _restore_text_prompt(row, pair["prompt"])}
+
+
+def _restore_text_prompt(row: ParsedRow, prompt: Sequence[Mapping[str, Any]]) -> object:
+    """Returns a prompt as text if it was written that way, because it may already have the chat template."""
+    content = prompt[0]["content"]
+    is_text = row.has_text_prompt and isinstance(content, str) and prompt == [{"role": "user", "content": content}]
+    return content if is_text else prompt
 
 
 def _locate_images(message: Mapping[str, Any], path: str) -> dict[str, Any]:

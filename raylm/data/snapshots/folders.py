@@ -30,6 +30,8 @@ from raylm.stored.reader import Stored
 logger = logging.getLogger(__name__)
 
 SNAPSHOTS_FOLDER = "datasets"
+KEPT_PREFIX = "kept-"
+"""Start of the name of a snapshot that a run took of a dataset's files (runs/kept_rows.py)."""
 _SNAPSHOT_NAME = re.compile(r"[a-z]+-\d+-(?P<digest>[0-9a-f]{16})")
 _MANIFEST = "_MANIFEST"
 _TYPED_VALUES = Stored("typed values", list[tuple[list[str], str]])
@@ -99,6 +101,11 @@ class SnapshotFolder:
                     pass
             elif find_digest(name) and name not in unless_named_in:
                 self.delete(name)
+
+    def delete_kept_rows(self) -> None:
+        """Deletes the snapshots that were taken of files. Raises DataError if they can't be removed."""
+        for name in filter(find_digest, fnmatch.filter(_list_names(self.path), f"{KEPT_PREFIX}*")):
+            self.delete(name)
 
     def delete(self, snapshot: str) -> None:
         """Deletes a snapshot if it exists. Raises DataError if its files can't be removed."""

@@ -8,7 +8,7 @@ import json
 import math
 import os
 import sys
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, astuple, dataclass, replace
 from itertools import chain, groupby
@@ -21,7 +21,7 @@ from raylm.cluster.node_calls import call_on_nodes, list_other_nodes
 from raylm.config.data import DataConfig
 from raylm.data.detection.resolve import SourceFile
 from raylm.data.files.listing import fingerprint_file
-from raylm.data.files.readers import ReadOptions, has_plain_lines
+from raylm.data.files.readers import RawRow, ReadOptions, has_plain_lines
 from raylm.data.stages import as_stage, from_values, place_reads, stream_values
 from raylm.data.streaming.parquet import ParquetSource, is_read_in_place
 from raylm.data.streaming.pieces import (
@@ -94,8 +94,13 @@ class PieceSource:
     config: DataConfig
     scratch: Path
 
-    def list_pieces(self, *, may_use_ray: bool = True) -> list[DataPiece]:
+    def list_pieces(
+        self, *, may_use_ray: bool = True, kept: Mapping[int, Sequence[RawRow]] | None = None
+    ) -> list[DataPiece]:
         """Returns the pieces of all files, in order. Large files are read with Ray Data, if it may be used.
+
+        Args:
+            kept: Rows to use in place of some datasets' files, by the file's index.
 
         Raises:
             DataError: A file can't be downloaded or read, or its rows can't be copied to the scratch folder.
@@ -103,7 +108,8 @@ class PieceSource:
         if not self.config.max_rows:  # which may need only the first files
             for _, files in groupby(self.files, lambda file: file.source):
                 download_files(file.path for file in files if is_read_from_cache(file.path))
-        groups = self._group_files()
+        kept = kept or {}
+        groups = [group for group in self._group_files() if group[0] not in kept]
         plans = dict(zip(groups, map_in_threads(self._plan_group, groups), strict=True))
         pieces = {group: plan.cached for group, plan in plans.items()}
         tasks = [task for plan in plans.values() for task in plan.tasks]
@@ -121,7 +127,8 @@ class PieceSource:
             pieces[group] = list(_join_ranges(task_pieces for _, task_pieces in results))
         new_groups = [group for group in groups if plans[group].tasks]
         list(map_in_threads(lambda group: self._write_list(group, plans[group].key, pieces[group]), new_groups))
-        return [piece for group in groups for piece in pieces[group]]
+        pieces |= {(file,): list(self._copy_to_scratch(file, rows)) for file, rows in kept.items()}
+        return [piece for group in sorted(pieces) for piece in pieces[group]]
 
     def read_pieces(self, pieces: Sequence[DataPiece]) -> Iterator[PieceContent]:
         """Yields the contents of pieces, given in file order.
@@ -178,6 +185,11 @@ class PieceSource:
         nodes = [node["NodeID"] for node in list_other_nodes()] if paths else []
         own_sizes = list_sizes()
         return any(sizes != own_sizes for sizes in call_on_nodes(nodes, list_sizes).values())
+
+    def _copy_to_scratch(self, file: int, rows: Sequence[RawRow]) -> Iterator[DataPiece]:
+        for piece, content in copy_rows(file, self.files[file].path, rows, self.config.max_piece_bytes):
+            self._store_copy(piece, content, may_cache=False)
+            yield piece
 
     def _read_copy(self, piece: DataPiece) -> bytes:
         """Returns a piece's copy. If it's missing or damaged, its whole file is copied again."""

@@ -1,11 +1,11 @@
 """Checks whether evaluation rows appear in a run's training data.
 
-Runs record their row positions (runs/row_log.py), so nothing is tokenized or split again. The text is read from the
-data files, which must be unchanged.
+Runs record their row positions (runs/row_log.py), so nothing is tokenized or split again. The text comes from the
+run's kept rows (runs/kept_rows.py), or else from the data files, which must be unchanged.
 """
 
 import logging
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from raylm.config.evaluation import PeriodicEvaluationConfig
@@ -19,6 +19,7 @@ from raylm.errors import DataError, RaylmError, RunDirError, first_line
 from raylm.evaluation.questions.harness import read_task
 from raylm.evaluation.questions.tasks import Question, SourceRow, load_tasks, read_source_rows
 from raylm.models.resolved import Ancestor
+from raylm.runs.kept_rows import open_training_rows
 from raylm.runs.row_log import Stage, list_row_files, list_stages, stream_trained_rows
 from raylm.runs.run_dir import RunDir
 from raylm.runs.storage import open_existing_run
@@ -98,12 +99,10 @@ def _search_run(run: RunDir, tasks: Mapping[str, EvaluatedRows], address: str | 
     config = run.read_settings()
     check_locations(run.store, config.model, config.data.train)
     model = TokenizerSource(config.model.path, config.model.path, config.model.revision)
-    use = Use.PROMPTS if config.objective.is_online else Use.EXAMPLES
-    # Rows are copied into the cache, so a stranger's run mustn't choose where it is.
-    settings = config.data.replace({"cache": bool(config.data.cache)})
-    dataset = open_dataset(config.data.train, use, "the run's data.train", config=settings, model=model)
-    with open_texts(dataset, address=address) as texts:
-        _check_unchanged(run, stages, texts.digest_source, num_files=len(dataset.files))
+    trained = open_training_rows(run, config, model, "the run's data.train")
+    with open_texts(trained.dataset, address=address, kept=trained.kept) as texts:
+        digests = [trained.digests.get(index) or texts.digest_source(index) for index in range(len(config.data.train))]
+        _check_unchanged(run, stages, digests, num_files=len(trained.dataset.files))
         logger.info("%s: searching its training rows for near duplicates", run.store)
         # The records of online training name rollouts, so all its prompts count, except the held-out ones.
         if not config.objective.is_online:
@@ -128,13 +127,10 @@ def _list_complete_stages(run: RunDir) -> list[Stage]:
     return stages
 
 
-def _check_unchanged(
-    run: RunDir, stages: Sequence[Stage], digest_source: Callable[[int], str], *, num_files: int
-) -> None:
+def _check_unchanged(run: RunDir, stages: Sequence[Stage], digests: Sequence[str], *, num_files: int) -> None:
     """Raises DataError unless the data have the content that they had in all steps."""
     for stage in stages:
-        for source, dataset in enumerate(stage.attempt.datasets):
-            digest = digest_source(source)
+        for dataset, digest in zip(stage.attempt.datasets, digests, strict=False):
             if not dataset.digest or not digest.startswith(dataset.digest):
                 raise DataError(dataset.path, "has changed since the run.")
     if len(list_row_files(run)) != num_files:
