@@ -133,6 +133,8 @@ def test_the_page_shows_the_text_of_outliers_unless_it_has_changed(run: Path, tm
     assert "kkwv" not in before_click
     assert "kkwv" in client.get("/views/outliers?name=mine").text
     file.write_text(file.read_text().replace("kkwv", "s3cret"))
+    assert "kkwv" in client.get("/views/outliers?name=mine").text, "the run has kept its rows"
+    RunDir(copy).snapshots.delete_kept_rows()
     text = client.get("/views/outliers?name=mine").text
     assert "the file has changed" in text
     assert "s3cret" not in text
@@ -160,12 +162,15 @@ def test_unknown_steps_and_rows_are_errors(run: Path) -> None:
         raylm.explain(run, row="rows.jsonl:99")
 
 
-def test_a_row_that_has_changed_is_named(run: Path) -> None:
+def test_a_row_that_has_changed_is_named_unless_it_was_kept(run: Path, tmp_path: Path) -> None:
+    copy = shutil.copytree(run, tmp_path / "run", ignore=shutil.ignore_patterns("kept-*"))
     file = run.parent / "rows.jsonl"
     before = file.read_text()
     file.write_text(before.replace("row number 3,", "row number three,"))
-    (one, _), (other, _) = (raylm.explain(run, row=f"rows.jsonl:{line}") for line in (4, 5))
+    (one, _), (other, _) = (raylm.explain(copy, row=f"rows.jsonl:{line}") for line in (4, 5))
+    kept, _ = raylm.explain(run, row="rows.jsonl:4")
     file.write_text(before)
+    assert "row number 3," in kept.text
     assert one.text == "(the file has changed since this row was trained on)"
     assert "row number 4" in other.text
 
@@ -209,6 +214,7 @@ def test_a_changed_row_with_a_label_is_not_shown_as_trained(tiny_model_dir: Path
     settings = (f"data.train={file}", "objective.name=kto", "training.max_steps=1", "data.max_seq_len=128")
     train(make_config(tiny_model_dir, tmp_path / "run", *settings))
     file.write_text(file.read_text().replace("yes 1", "never"))
+    RunDir(tmp_path / "run").snapshots.delete_kept_rows()
     texts = {row.row: row.text for row in raylm.explain(tmp_path / "run", step=1)}
     assert texts.pop("rows.jsonl:2") == "(the file has changed since this row was trained on)"
     assert all("⟦yes" in text for text in texts.values())

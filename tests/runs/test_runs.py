@@ -1,5 +1,6 @@
 import json
 import time
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -9,12 +10,13 @@ from raylm.config.load import dump_yaml
 from raylm.errors import RunDirError
 from raylm.reports import listing
 from raylm.reports.listing import compare_runs, format_differences, format_runs_table, summarize_runs
+from raylm.runs.attempts import DatasetRecord, append_attempt
 from raylm.runs.events import (
     Phase,
     PhaseStart,
     append_event,
 )
-from tests.trainer.support import Rows, make_config, run_in_process
+from tests.trainer.support import Rows, make_attempt, make_config, run_in_process
 
 
 def test_runs_are_listed_and_compared(tiny_model_dir: Path, tmp_path: Path) -> None:
@@ -83,6 +85,32 @@ def test_differences_are_listed_with_the_runs_that_have_each_value(tmp_path: Pat
         "  x.json  a, b",
         "  y.json  c",
     ]
+
+
+def test_runs_show_that_their_rows_differ_under_one_name(tiny_model_dir: Path, tmp_path: Path) -> None:
+    for name, file, digest in (("a", "x.csv", "1" * 16), ("bb", "x.csv", "2" * 16), ("ccc", "y.csv", "")):
+        write_run(tmp_path / name, objective="sft", data=[file], metrics='"eval/loss": 1')
+        attempt = make_attempt(make_config(tiny_model_dir, tmp_path / name, f"data.train={file}"))
+        append_attempt(tmp_path / name, replace(attempt, datasets=[DatasetRecord(file, 1, digest)]))
+    names = [line.split()[2] for line in format_runs_table(summarize_runs(tmp_path))]
+    assert names == ["data", "x.csv@111111", "x.csv@222222", "y.csv"]
+    assert compare_runs([tmp_path / "a", tmp_path / "bb"]) == {"data.train.0 (rows)": ["111111", "222222"]}
+    assert list(compare_runs([tmp_path / "a", tmp_path / "ccc"])) == ["data.train.0.path"]
+
+
+def test_sizes_include_linked_checkpoints_and_the_cache(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    write_run(tmp_path / "a", objective="sft", data=["a.json"], metrics='"eval/loss": 1')
+    for folder, mib in (("disk/step-1", 3), ("a/export", 1), (".raylm-cache-1/tokens", 2)):
+        (tmp_path / folder).mkdir(parents=True)
+        (tmp_path / folder / "file").write_bytes(bytes(mib * 2**20))
+    (tmp_path / "a/checkpoints").symlink_to(tmp_path / "disk")
+    assert main(["runs", str(tmp_path), "--sizes"]) == 0
+    text = capsys.readouterr().out
+    assert "  4.0 MiB  3.0 MiB      1.0 MiB  " in text
+    assert "\nruns   4.0 MiB\n" in text
+    assert text.endswith(f"cache  2.0 MiB in {tmp_path}/.raylm-cache-1\n")
+    assert main(["runs", str(tmp_path), "--sizes", "--json"]) == 0
+    assert json.loads(capsys.readouterr().out)["sizes"]["a"]["checkpoints_bytes"] == 3 * 2**20
 
 
 def test_settings_are_only_compared_when_they_are_shown(

@@ -35,6 +35,7 @@ def trained(tiny_model_dir: Path, tmp_path_factory: pytest.TempPathFactory) -> P
     settings = configure_sft(tiny_model_dir, output)
     validation = shutil.copy(settings["data.train"], output.with_name("validation.jsonl"))
     in_process.train({**settings, "data.eval": str(validation)})
+    RunDir(output).snapshots.delete_kept_rows()  # so that commands open the dataset
     return output
 
 

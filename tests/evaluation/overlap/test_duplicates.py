@@ -160,6 +160,9 @@ def test_a_run_is_evaluated_without_the_held_out_rows_that_repeat_its_training_r
         patch.setattr("raylm.reports.run_report.find_outlier_rows", Mock(side_effect=MemoryError))
         failed = raylm.evaluate(config)
     assert (failed.verdict, failed.near_duplicates.rows["held-out"]["mine"].problem) == (result.verdict, "MemoryError.")
+    assert raylm.evaluate(config).near_duplicates == result.near_duplicates, "the run has kept its rows"
+    Path(result.folders["mine"], DUPLICATES_FILE).unlink()
+    RunDir(run).snapshots.delete_kept_rows()
     sentence = f"held-out: not checked for near duplicates of a training row of mine: {file}: "
     assert f"{sentence}has changed since the run." in str(raylm.evaluate(config))
     file.unlink()
@@ -179,6 +182,7 @@ def test_only_the_data_that_was_trained_on_is_read(
     trained = read_trained_rows(run)["row"]
     files = list_files(DataConfig(train=str(tmp_path / "in")).train)
     tasks = {"all": convert_rows(read_source_rows(files, None), files, {})}
+    run.snapshots.delete_kept_rows()
     reads = Mock(wraps=read_range)
     monkeypatch.setattr("raylm.data.streaming.index.read_range", reads)
     found = search_training_rows(Ancestor(str(run.path), started=0), tasks, None)
