@@ -35,7 +35,7 @@ def start(tiny_model_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
     Path("rows.csv").write_text(TABLE)
 
     def start(*overrides: str) -> FileDataset:
-        resolved = check_run(make_config(tiny_model_dir, Path("run"), "data.max_seq_len=512", *overrides))
+        resolved = check_run(make_config(tiny_model_dir, Path("run"), "data.max_seq_len=256", *overrides))
         with open_run(resolved) as run:
             data = prepare_data(resolved, run.dir.start, run.scratch, run=run.dir)
             begin_attempt(run, data, choose_cpu_layout(run.config, data.table), Resources())
@@ -90,6 +90,16 @@ def test_only_the_owner_can_read_the_used_columns_of_the_latest_start(start: Sta
         (file,) = Path("run/datasets").glob("*/*")
         assert file.stat().st_mode & 0o777 == 0o600
         assert json.loads(reopen().kept[0][7].text) == {"input": "question 7", "output": "no"}
+
+
+@pytest.mark.integration
+def test_an_online_run_keeps_its_prompts(start: Start) -> None:
+    Path("rewards.py").write_text("def first(completions, email): ...")
+    rollout = "rollout={rewards: 'rewards.py:first', max_tokens: 8}"
+    texts = read_texts(start("data.train=rows.csv", "columns.prompt=q", "objective=grpo", rollout))
+    trained = reopen()
+    assert read_texts(trained.dataset, kept=trained.kept) == texts
+    assert "example.com" not in str(trained.kept[0])
 
 
 def test_a_large_dataset_or_a_damaged_copy_is_read_from_its_files(
