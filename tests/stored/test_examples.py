@@ -43,7 +43,8 @@ def test_reading_gives_the_recorded_results_and_changes_nothing(expected, tmp_pa
     listed = {run["run"]: run for run in json.loads(capsys.readouterr().out)["runs"]}
     assert listed.keys() == {run["run"] for run in expected["runs"]["runs"]}
     for run in expected["runs"]["runs"]:
-        assert listed[run["run"]] == pytest.approx(run | {"date": listed[run["run"]]["date"]})  # it's a local time
+        summary = {key: listed[run["run"]][key] for key in run}  # later releases may add fields
+        assert summary == pytest.approx(run | {"date": summary["date"]})  # it's a local time
     for name, rows in expected["explain"].items():
         explained = raylm.explain(f"runs/{name}", step=1)
         assert sorted([row.row, row.loss, row.text] for row in explained) == sorted(rows), name
