@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from raylm.console.progress import ProgressLines, RunProgress, show_phases, show_progress, watch_run
-from raylm.console.worker_log import WorkerLog, log_to_events
+from raylm.console.worker_log import WorkerLog, log_to_events, record_driver_warnings
 from raylm.runs.events import (
     ExportProgress,
     Message,
@@ -117,6 +117,22 @@ def test_details_only_go_to_the_log_of_a_run(tmp_path: Path, caplog: pytest.LogC
     WorkerLog().show(parse_event({**event, "process": "a worker"}))
     assert event["info"] == "in a run"
     assert caplog.messages == ["outside"]
+
+
+def test_the_drivers_warnings_are_saved_once_and_without_secrets(tmp_path: Path) -> None:
+    run = RunDir(tmp_path)
+    warn = logging.getLogger("raylm.training").warning
+    with record_driver_warnings() as write_to:
+        warn("https://me:secret@data.example/a.csv is slow")
+        run.start.mkdir()
+        write_to(run)
+        run.start.rename(tmp_path / "start")  # the run begins
+        with log_to_events(partial(append_event, tmp_path), rank=0, is_driver=True):
+            warn("from a worker in the driver")
+        warn("after training")
+    warn("after the run")
+    assert [event["warning"] for event in read_events(tmp_path / "start")] == ["https://data.example/a.csv is slow"]
+    assert [event["warning"] for event in read_events(tmp_path)] == ["from a worker in the driver", "after training"]
 
 
 @pytest.mark.usefixtures("instant")

@@ -150,7 +150,7 @@ def test_an_open_page_follows_its_run(api: Api, job: JobFolder, run: Path, file_
             write_metrics(run, 10, {"train/loss": 0.5, "train/tokens": 4321})
             page.get_by_text("10 of 100").wait_for()
             page.get_by_text("4,321").wait_for(state="attached")  # the details were loaded again
-            expect(page.get_by_text(WARNING)).to_be_in_viewport()
+            expect(page.get_by_text(WARNING, exact=True)).to_be_in_viewport()
             expect(page.get_by_role("button", name="Stop")).to_be_focused()
             append_event(run, PhaseStart(Phase.DONE))
         page.locator("#headline .badge", has_text="done").wait_for()

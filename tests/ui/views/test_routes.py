@@ -283,6 +283,7 @@ def test_details_are_loaded_again_when_the_state_changes(client: TestClient, fol
     run = write_run(folder / "run", [1], last_phase="training")
     append_event(run, Message(warning=NASTY))
     (before,) = show(client, "run", name="run").find("raylm-later")
-    assert NASTY in Page(client.get(f"/{before['data-src']}").text).text
+    assert NASTY in show(client, "run", name="run").text.partition("Log")[0]
+    assert "What was run" in client.get(f"/{before['data-src']}").text
     append_event(run, PhaseStart(Phase.DONE))
     assert show(client, "run", name="run").find("raylm-later") != [before]
