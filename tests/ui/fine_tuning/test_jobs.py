@@ -91,7 +91,7 @@ def test_a_queued_job_starts_when_the_previous_training_is_killed(tmp_path: Path
 def test_a_job_survives_a_pause_and_a_restart_and_outlives_its_file(tmp_path: Path, tiny_model_dir: Path) -> None:
     with open_api(tmp_path, tiny_model_dir) as api:
         file_id = api.upload(make_chats(40))
-        job = api.create(file_id, suffix="mine", max_steps=400, validation_file=api.upload(make_chats(2)))
+        job = api.create(file_id, suffix="mine", max_steps=400, validation_file=api.upload(make_chats(42)[40:]))
         wait_until(lambda: len(read_metrics(tmp_path / "mine")) > 3 or find_job(api.config, job.id).end, "a step")
         api.client.fine_tuning.jobs.pause(job.id)
         api.wait_for(job.id, "paused")
