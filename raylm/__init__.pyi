@@ -67,6 +67,8 @@ from .sdk.inference import evaluate as evaluate
 from .sdk.inference import generate as generate
 from .sdk.inference import score as score
 from .sdk.serving import deploy as deploy
+from .sdk.serving import list_deployments as list_deployments
+from .sdk.serving import rollback as rollback
 from .sdk.serving import serve as serve
 from .sdk.serving import serve_ui as serve_ui
 from .sdk.training import connect as connect
@@ -80,6 +82,7 @@ from .sdk.weights import extend_vocabulary as extend_vocabulary
 from .sdk.weights import merge_adapter as merge_adapter
 from .sdk.weights import push_to_hub as push_to_hub
 from .serving.deploy import Deployment as Deployment
+from .serving.deploy import ServedVersion as ServedVersion
 from .serving.server import Endpoint as Endpoint
 from .trainer.callbacks.base import Callback as Callback
 from .trainer.callbacks.base import Run as Run

@@ -26,7 +26,8 @@ def add(commands: Commands) -> None:
     summary = "serve a model on a running cluster, or upgrade an application"
     deploy = add_command(commands, "deploy", _deploy, summary, "/shared/runs/mine")
     others = deploy.add_mutually_exclusive_group()
-    others.add_argument("--status", action="store_true", help="list raylm's applications, or just app_name=NAME")
+    others.add_argument("--status", action="store_true", help="show what each application serves, or app_name=NAME")
+    others.add_argument("--rollback", action="store_true", help="restore the model that was served before")
     others.add_argument("--delete", action="store_true", help="delete an application")
     others.add_argument(
         "--dry-run", action="store_true", help="check the configuration and print the plan without starting anything"
@@ -56,7 +57,7 @@ def _serve(options: Namespace) -> None:
 
 
 def _deploy(options: Namespace) -> None:
-    if options.status or options.delete:
+    if options.status or options.rollback or options.delete:
         _manage_deployments(options)
         return
     config = load_config(ServeConfig, options.config, options.overrides)
@@ -69,22 +70,27 @@ def _deploy(options: Namespace) -> None:
 
 
 def _manage_deployments(options: Namespace) -> None:
-    from raylm.serving.deploy import delete_deployment, list_deployments
+    from raylm.serving.deploy import delete_deployment, list_deployments, make_missing_error, roll_back_app
 
     pairs = (item.split("=", 1) for item in options.overrides)
     values = {qualify_name(ServeConfig, name): value for name, value in pairs}
     if empty := [name for name, value in values.items() if not value]:
         raise ConfigError(empty[0], "is empty.", "Check for an unset shell variable.")
+    allowed = ["app_name", "cluster_address", *(["start_timeout_s"] if options.rollback else [])]
+    if other := options.config or next((name for name in values if name not in allowed), None):
+        remedy = f"It only takes {join_names(f'{name}=…' for name in allowed)}."
+        raise ConfigError(hide_secrets(other), "can't be combined with this option.", remedy)
     address = values.pop("cluster_address", None)
     app_name = values.pop("app_name", None)
-    if other := options.config or next(iter(values), None):
-        remedy = "Only app_name=… and cluster_address=… are allowed."
-        raise ConfigError(hide_secrets(other), "can't be combined with this option.", remedy)
-    if options.delete:
+    if options.rollback:
+        _print_result(dataclasses.asdict(roll_back_app(address, app_name, values)), options)
+    elif options.delete:
         deleted = delete_deployment(address, app_name)
         _print_result({"deleted": deleted.app_name, "url": deleted.url, "models": deleted.models}, options)
     else:
         applications = [dataclasses.asdict(each) for each in list_deployments(address, app_name)]
+        if not applications:
+            raise make_missing_error()
         _print_result({"applications": applications}, options)
 
 

@@ -7,7 +7,7 @@ from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
-from raylm.sdk.calls import api_function
+from raylm.sdk.calls import api_function, shows_log
 from raylm.sdk.keywords import DEFAULT, Model, Source, drop_defaults
 
 if TYPE_CHECKING:
@@ -148,6 +148,57 @@ def deploy(
     from raylm.serving.deploy import deploy_app
 
     return deploy_app(resolved)
+
+
+@shows_log
+def list_deployments(*, cluster_address: str | None = None) -> list[Deployment]:
+    """Returns a cluster's applications, with the models that they serve now and served before (docs/next-version.md).
+
+    Args:
+        cluster_address: The cluster's address. Default: RAY_ADDRESS, or your cluster from `ray start`.
+
+    Returns:
+        What `raylm deploy --status` shows. Empty if nothing is deployed.
+
+    Raises:
+        ClusterError: There is no running cluster.
+
+    Example:
+        for deployment in raylm.list_deployments():
+            print(deployment.serving, deployment.previous)
+    """
+    from raylm.serving.deploy import list_deployments
+
+    return list_deployments(cluster_address)
+
+
+@api_function
+def rollback(
+    *, app_name: str | None = None, cluster_address: str | None = None, start_timeout_s: float = DEFAULT
+) -> Deployment:
+    """Restores the model that a deployment served before, without dropping requests (docs/next-version.md).
+
+    That version gets its own generation settings back. The server keeps its current names, API keys, TLS and limits.
+
+    Args:
+        app_name: The application. Required if the cluster has any besides the default, raylm.
+        cluster_address: The cluster's address. Default: RAY_ADDRESS, or your cluster from `ray start`.
+        start_timeout_s: Seconds to wait for the model to start. Default: the application's.
+
+    Returns:
+        The application, once the restored version is ready.
+
+    Raises:
+        ClusterError: There is no running cluster, or it has no room for that version.
+        ServingError: There is no earlier version, its files have changed, or it doesn't start. The current version
+            then keeps running.
+
+    Example:
+        print(raylm.rollback().serving)
+    """
+    from raylm.serving.deploy import roll_back_app
+
+    return roll_back_app(cluster_address, app_name, drop_defaults(start_timeout_s=start_timeout_s))
 
 
 @api_function

@@ -7,21 +7,28 @@ All of this needs Ray 2.60. Earlier versions stop each old replica first, so req
 """
 
 import logging
+import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from datetime import UTC, datetime
 
 from raylm.cluster.connection import connect_to_ray, is_on_cluster, would_start_ray
 from raylm.cluster.discovery import LOCAL, make_no_cluster_error
+from raylm.cluster.nodes import find_nodes
 from raylm.cluster.ray_internals import list_route_prefixes
+from raylm.config.load import Overrides, load_config
 from raylm.config.serving import DEFAULT_APP_NAME, ServeConfig
 from raylm.console.progress import show_phases
-from raylm.errors import ClusterError, ServingError, join_names
+from raylm.errors import ClusterError, ModelError, ServingError, join_names
+from raylm.runs.fingerprint import Model, fingerprint_content
 from raylm.serving.application import GATEWAY_DEPLOYMENT, DeploymentOptions, build_application, make_surge_options
+from raylm.serving.checks import check_cluster
 from raylm.serving.locks import claim_application, hold_application_lock, hold_serve_lock
 from raylm.serving.other_applications import check_other_applications, describe_application
-from raylm.serving.plan import PlannedModel, ServePlan, plan_server
+from raylm.serving.plan import ModelVersion, PlannedModel, ServePlan, plan_server
 from raylm.serving.proxy import find_proxy, shut_down_if_empty, start_proxy
+from raylm.serving.rollback import plan_rollback
 from raylm.serving.running_plan import (
     is_raylm_application,
     list_raylm_applications,
@@ -38,9 +45,37 @@ from raylm.serving.status import (
     wait_for_application,
 )
 from raylm.serving.upgrade import check_upgrade
+from raylm.storage.urls import hide_secrets
 from raylm.utils.display import ReadableResult
 
 logger = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True, slots=True)
+class ServedVersion(ReadableResult):
+    """One version of a deployed model.
+
+    Example:
+        print(raylm.deploy("/shared/runs/mine").serving["mine"].step)
+    """
+
+    path: str
+    """The model's folder, URI or Hub ID."""
+    step: int | None
+    """The training step that was exported. None unless raylm trained the model."""
+    deployed_at: str | None
+    """When it was deployed or restored, in ISO 8601 and UTC. None if raylm 0.9.0 deployed it."""
+    fingerprint: str | None
+    """A digest of the model's files at that time, or its Hub ID and commit. None if raylm 0.9.0 deployed it."""
+    adapter: str | None
+    """Folder or URI of its single `adapter`, if it has one."""
+
+    def has_changed(self) -> bool:
+        """Returns whether `path` is known to hold other files by now, or none. May have to read all the weights."""
+        try:
+            return self.fingerprint not in (None, fingerprint_content(Model(self.path)))
+        except ModelError:
+            return True
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,6 +96,10 @@ class Deployment(ReadableResult):
     """Serve's status of the application: RUNNING, DEPLOYING, UNHEALTHY, …"""
     replicas: dict[str, int]
     """Number of running replicas per deployment."""
+    serving: dict[str, ServedVersion] = field(default_factory=dict)
+    """Each model's name -> the version that answers its requests."""
+    previous: dict[str, ServedVersion] = field(default_factory=dict)
+    """Each model's name -> the version before, if it had one. `raylm.rollback` restores it."""
 
 
 def deploy_app(config: ServeConfig) -> Deployment:
@@ -81,6 +120,32 @@ def deploy_app(config: ServeConfig) -> Deployment:
         _replace_application(plan, previous, begin_phase)
         claim_application(app_name)
         return _describe_running(app_name)
+
+
+def roll_back_app(
+    cluster_address: str | None = None, app_name: str | None = None, overrides: Overrides = ()
+) -> Deployment:
+    """Takes back an application's latest upgrade, in the same way that `deploy_app` made it.
+
+    Args:
+        app_name: Required if several raylm applications are running.
+        overrides: May set `start_timeout_s`.
+
+    Raises:
+        RaylmError: `plan_rollback` refuses, or the earlier version doesn't start. The running one then keeps serving.
+    """
+    with show_phases("connecting to the cluster") as begin_phase, _connect_to_cluster(cluster_address):
+        app_name = app_name or _choose_default_name()
+        with hold_application_lock(app_name):
+            running = read_running_plans(app_name)
+            if not running:
+                raise make_missing_error(app_name, list_raylm_applications())
+            plan = plan_rollback(running, time=time.time())
+            plan = plan.replace({"config": load_config(ServeConfig, plan.config, overrides)})
+            check_cluster([(model.args, model.num_gpus) for model in plan.models], find_nodes(cluster_address))
+            _replace_application(plan, running[0], begin_phase)
+            claim_application(app_name)
+            return _describe_running(app_name)
 
 
 def plan_deployment(config: ServeConfig) -> ServePlan:
@@ -121,11 +186,11 @@ def list_deployments(cluster_address: str | None = None, app_name: str | None = 
     """Returns all raylm applications, or just the named one.
 
     Raises:
-        ServingError: No such application is running.
+        ServingError: The named application isn't running.
     """
     with _connect_to_cluster(cluster_address):
         names = [app_name] if app_name else list_raylm_applications()
-        return [_describe_running(name) for name in names or [DEFAULT_APP_NAME]]
+        return [_describe_running(name) for name in names]
 
 
 def delete_deployment(cluster_address: str | None = None, app_name: str | None = None) -> Deployment:
@@ -149,6 +214,13 @@ def delete_deployment(cluster_address: str | None = None, app_name: str | None =
             serve.delete(app_name)
             shut_down_if_empty()
             return deployment
+
+
+def make_missing_error(app_name: str | None = None, others: Sequence[str] = ()) -> ServingError:
+    """Returns the error for an application that isn't running. `others` are the raylm applications that are."""
+    if others:
+        return ServingError("cluster", f"has no application {app_name!r}. {_describe_applications()}")
+    return ServingError("cluster", "has nothing deployed by raylm.", "Deploy a model: raylm deploy MODEL")
 
 
 def _choose_default_name() -> str:
@@ -245,12 +317,10 @@ def _describe_running(app_name: str) -> Deployment:
     application = find_application(app_name)
     proxy = find_proxy()
     if application is None or proxy is None:
-        if list_raylm_applications():
-            raise ServingError("cluster", f"has no application {app_name!r}. {_describe_applications()}")
-        raise ServingError("cluster", "has nothing deployed by raylm.", "Deploy a model: raylm deploy MODEL")
-    running = None
+        raise make_missing_error(app_name, list_raylm_applications())
+    models: Sequence[PlannedModel] = ()
     try:
-        running = read_running_plans(app_name)[0]
+        models = read_running_plans(app_name)[0].models
     except ServingError as error:
         if not is_raylm_application(app_name):
             raise ServingError(error.where, error.problem, "raylm only manages its own applications.") from None
@@ -258,12 +328,27 @@ def _describe_running(app_name: str) -> Deployment:
     return Deployment(
         app_name=app_name,
         url=proxy.make_url(list_route_prefixes().get(app_name) or "/"),
-        models=[name for model in running.models for name in model.names] if running else [],
+        models=[name for model in models for name in model.names],
         status=str(application.status.value),
         replicas={
             name: sum(count for state, count in deployment.replica_states.items() if state == "RUNNING")
             for name, deployment in application.deployments.items()
         },
+        serving={model.names[0]: _describe_version(model) for model in models},
+        previous={model.names[0]: _describe_version(model.previous) for model in models if model.previous},
+    )
+
+
+def _describe_version(version: ModelVersion) -> ServedVersion:
+    deployed_at = None
+    if version.deployed_at is not None:
+        deployed_at = datetime.fromtimestamp(version.deployed_at, UTC).isoformat(timespec="seconds")
+    return ServedVersion(
+        path=hide_secrets(version.args.model),
+        step=version.step,
+        deployed_at=deployed_at,
+        fingerprint=version.files.get("model"),
+        adapter=hide_secrets(version.args.adapter),
     )
 
 

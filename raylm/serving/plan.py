@@ -2,13 +2,14 @@
 
 `plan_server` reports all errors that can be found before an engine starts. Everything after it uses the plan: `raylm
 serve` and `raylm deploy` build the application from it, `--dry-run` prints it, and the cluster stores it, so that the
-previous version can be restored if an upgrade fails.
+previous version can be restored if an upgrade fails. Each model also carries the version before it, for rollback.py.
 """
 
 import hashlib
 import logging
 import math
 import re
+import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from typing import Any
@@ -31,11 +32,11 @@ from raylm.engines.tool_parsers import find_tokenizer_folder
 from raylm.engines.vllm_engine import add_hf_overrides, check_hub_weights, choose_engine_dtype, load_rope_overrides
 from raylm.errors import ConfigError, RaylmError, ServingError
 from raylm.models.files.download import fetch_model
+from raylm.models.files.export_record import find_record
 from raylm.models.files.folder import locate_model, resolve_model_folder
 from raylm.models.files.hub_snapshot import resolve_commit
 from raylm.models.lora.files import check_cpu_lora_support
 from raylm.models.rope import check_lengths, get_max_positions
-from raylm.runs.fingerprint import Model, fingerprint_content, fingerprint_engine_files
 from raylm.runs.resolve import resolve_models
 from raylm.serving.checks import (
     check_4bit_support,
@@ -56,6 +57,13 @@ from raylm.serving.engine_args import (
 from raylm.serving.lora.checks import resolve_adapters
 from raylm.serving.middleware.admission import AdmissionSettings, load_admission_settings
 from raylm.serving.middleware.api_keys import KEY_VARIABLE, NO_KEY
+from raylm.serving.versions import (
+    SCALING_SETTINGS,
+    add_adapter_fingerprint,
+    drop_server_options,
+    fingerprint_files,
+    has_same_settings,
+)
 from raylm.storage.urls import LOOPBACK
 from raylm.utils.formatting import format_command
 from raylm.version import __version__
@@ -67,8 +75,6 @@ DIRECT_DEPLOYMENT = "engine"
 _MODEL_KEYS = set(ModelArgs.model_fields)
 _UNINHERITED_KEYS = {"model", "name", "aliases"}
 _ADAPTER_KEYS = {"adapter", "adapters"}
-_DEPLOYMENT_KEYS = {"num_replicas", "target_ongoing_requests", "downscale_delay_s", "graceful_shutdown_timeout_s"}
-"""Settings that Serve changes without restarting replicas, unless `uses_all_cores` changes with them."""
 
 
 class _Planned(BaseConfig):
@@ -79,26 +85,39 @@ class _Planned(BaseConfig):
         return value
 
 
-class PlannedModel(_Planned):
-    """One model, ready for deployment."""
+class ModelVersion(_Planned):
+    """One version of a model, with everything that it takes to serve it again."""
 
     args: ModelArgs
     """Replica arguments, with absolute paths and `name` and `max_lora_rank` set. `engine` includes vLLM's arguments for
     `rope` and `template`, so replicas need no template file."""
     requested: ModelArgs
     """`args` without the values derived from the adapters, `rope`, `template` and `split`. Upgrades compare these."""
-    deployment: str
-    """Name of its Serve deployment."""
     num_gpus: float
     """Number of GPUs per replica."""
     split: Split | None = None
     """The tensor parallelism, if raylm chose it."""
     adapters: dict[str, str]
     """Name -> `identify_export` of the adapters that can be served when the server starts."""
+    files: dict[str, str] = {}
+    """See `fingerprint_files`. Empty if raylm 0.9.0 planned it."""
+    step: int | None = None
+    """The training step that was exported. None unless raylm trained the model."""
+    deployed_at: float | None = None
+    """Unix time of the deployment or rollback that brought this version in."""
+
+
+class PlannedModel(ModelVersion):
+    """One model, ready for deployment."""
+
+    deployment: str
+    """Name of its Serve deployment."""
     uses_all_cores: bool
     """Whether this is the application's only replica and has no GPU, so its engine can use all of its node's cores."""
     version: str = ""
     """A hash of the replica's settings and files. Serve replaces replicas whose version differs."""
+    previous: ModelVersion | None = None
+    """The version that this one replaced."""
 
     @property
     def names(self) -> tuple[str, ...]:
@@ -109,6 +128,14 @@ class PlannedModel(_Planned):
     def adapter_names(self) -> list[str]:
         """Names that clients can send as `model` for the adapters that exist when the server starts."""
         return [f"{self.args.name}:{adapter}" for adapter in self.adapters]
+
+    def retire(self) -> ModelVersion:
+        """Returns this version as its successor's `previous`."""
+        values = {name: getattr(self, name) for name in ModelVersion.model_fields}
+        values["args"] = drop_server_options(self.args)
+        values["requested"] = drop_server_options(self.requested)
+        values["files"] = add_adapter_fingerprint(self.files, self.args) if self.files else {}
+        return ModelVersion(**values)
 
 
 class ServePlan(_Planned):
@@ -184,11 +211,14 @@ def plan_server(
     plan = ServePlan(config=config, models=tuple(models), admission=admission, has_gateway=has_gateway)
     check(plan)
     check_open_access(plan, config.host)  # after `check`, which can name the keys that an upgrade would lose
+    now = time.time()
     for index, model in enumerate(plan.models):
         with _name_entry_in_errors(config, index, model.requested):
             sized = _split_replica(model, config, running, waits=waits)
             version = compute_replica_version(sized.args, replica_admission, uses_all_cores=sized.uses_all_cores)
-        models[index] = sized.replace({"version": version})
+            files = fingerprint_files(drop_server_options(sized.args))
+        planned = sized.replace({"version": version, "files": files, "deployed_at": now})
+        models[index] = _add_history(planned, running, is_alone=len(entries) == 1)
     if not may_grow:
         nodes = find_nodes(config.cluster_address) if waits else nodes
         check_cluster([(model.args, model.num_gpus) for model in models], nodes)
@@ -262,12 +292,26 @@ def compute_replica_version(
     If deployments had no explicit version, Serve would restart every model at each upgrade. Adapters do not count,
     because a replica loads their new versions while it runs.
     """
-    contents = [Model(args.model, args.engine.get("revision"))]
-    if args.speculation and args.speculation.model:
-        contents.append(Model(args.speculation.model))
-    fingerprints = [fingerprint_content(content) for content in contents]
-    settings = args.model_dump_json(exclude=_DEPLOYMENT_KEYS)
-    return compute_version(settings, fingerprints, fingerprint_engine_files(args.engine), admission, uses_all_cores)
+    settings = args.model_dump_json(exclude=SCALING_SETTINGS)
+    return compute_version(settings, fingerprint_files(args), admission, uses_all_cores)
+
+
+def may_use_all_cores(args: ModelArgs, num_gpus: float, *, is_alone: bool) -> bool:
+    """Returns `PlannedModel.uses_all_cores`. `is_alone` says that the application has no other model."""
+    return is_alone and args.max_replicas == 1 and not num_gpus
+
+
+def _add_history(model: PlannedModel, running: Sequence[PlannedModel], *, is_alone: bool) -> PlannedModel:
+    """Returns the model with the version before it. If that's already running, it keeps its time and its history."""
+    if is_alone and len(running) == 1:
+        old = running[0]
+    elif namesakes := [old for name in model.names for old in running if name in old.names]:
+        old = namesakes[0]
+    else:
+        return model
+    if old.files == model.files and has_same_settings(old.args, model.args):
+        return model.replace({"deployed_at": old.deployed_at, "previous": old.previous})
+    return model.replace({"previous": old.retire()})
 
 
 def _pin_commits(args: ModelArgs) -> ModelArgs:
@@ -322,7 +366,8 @@ def _plan_model(
         deployment=DIRECT_DEPLOYMENT if admission else make_deployment_name(args),
         num_gpus=num_gpus,
         adapters=adapters.accepted,
-        uses_all_cores=is_alone and args.max_replicas == 1 and not num_gpus,
+        step=find_record(folder, revision).step or None,
+        uses_all_cores=may_use_all_cores(args, num_gpus, is_alone=is_alone),
     )
 
 

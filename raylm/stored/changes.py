@@ -68,5 +68,9 @@ CHANGES: list[Change] = [
     Removed("run evaluation", "report"),
     Added("evaluation report", "files", was={}),
     Added("evaluation report", "time", was=None),
+    Added("serve plan", "models.*.files", was={}),
+    Added("serve plan", "models.*.step", was=None),
+    Added("serve plan", "models.*.deployed_at", was=None),
+    Added("serve plan", "models.*.previous", was=None),
 ]
 """An entry's `kind` is the name of a `Stored` type, or `settings` for training settings wherever they're stored."""

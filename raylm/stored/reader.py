@@ -20,7 +20,11 @@ _CONTAINS = {
     "attempt": {"settings": "settings"},
     "generation": {"unfinished.settings": "inference settings", "finished.run.settings": "inference settings"},
     "serve plan": dict.fromkeys(
-        ("config", "config.models.*", "models.*.requested", "models.*.args", "admission"), "serving settings"
+        (
+            *("config", "config.models.*", "admission"),
+            *("models.*.requested", "models.*.args", "models.*.previous.requested", "models.*.previous.args"),
+        ),
+        "serving settings",
     ),
 }
 """A kind -> the keys under which it holds other kinds."""
