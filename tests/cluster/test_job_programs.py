@@ -9,6 +9,7 @@ from collections.abc import Callable
 from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -19,6 +20,8 @@ from raylm.config.evaluation import EvaluateConfig
 from raylm.config.load import load_config
 from raylm.config.sweep import SweepConfig
 from raylm.config.train import TrainConfig
+from raylm.data.duplicates.search import NearDuplicates
+from raylm.evaluation.overlap.duplicates import DuplicateReport
 from raylm.runs.metrics import read_metrics
 from raylm.training.launch.nodes import plan_resources
 from tests.cluster.hosts import Hosts
@@ -71,12 +74,51 @@ def test_train_and_deploy_tests_on_rows_held_out_from_the_users_data(
     """The example data is out of reach, and one held-out row is too few to deploy."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr("raylm.connect", nullcontext)
+    monkeypatch.setattr("raylm.list_deployments", list)
     monkeypatch.setattr("raylm.train", lambda **settings: train(settings))
     program = runpy.run_path(str(ROOT / "jobs/train_and_deploy.py"))
     options = [f"--model={tiny_model_dir}", f"--data={write_dataset(PAIRS[:2])}", "--output=out", "--use-gpu=false"]
     with pytest.raises(SystemExit, match="cannot tell"):
         program["main"](program["parser"].parse_args([*options, "--eval-ratio=0.5"]))
     assert load_config(TrainConfig, tmp_path / "out/fine-tuned/config.yaml", is_stored=True).data.eval_ratio == 0.5
+
+
+@pytest.mark.parametrize(
+    ("serving", "verdicts", "outcome", "is_deployed"),
+    [
+        (None, {"auto": "better", "stand-in": "within noise"}, "Nothing is serving", True),
+        (None, {"auto": "better", "stand-in": "worse"}, "'worse' against stand-in", False),
+        ("old", {"auto": "better", "old": "better"}, "Serving at", True),
+        ("old", {"auto": "within noise"}, "'within noise' against its base", False),
+        ("old", {"auto": "better", "old": "cannot tell"}, "'cannot tell' against old", False),
+        ("unchecked", {"auto": "better", "unchecked": "better"}, "which rows unchecked trained on", False),
+        ("overwritten", {}, "no longer holds the model in production", False),
+        ("own", {}, "own is already serving", False),
+    ],
+)
+def test_what_train_and_deploy_ships(
+    serving: str | None, verdicts: dict[str, str], outcome: str, is_deployed: bool, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """Only its decisions. tests/serving/test_next_version.py has real models and a real server."""
+
+    def evaluate(run: object, *, against: str, **_: object) -> mock.Mock:
+        search = NearDuplicates(problem="its run was deleted." if against == "unchecked" else "")
+        return mock.Mock(
+            verdict=verdicts.pop(against), near_duplicates=DuplicateReport({"": {against: search}}, [], {})
+        )
+
+    program = runpy.run_path(str(ROOT / "jobs/train_and_deploy.py"))
+    version = mock.Mock(path=serving, has_changed=lambda: serving == "overwritten")
+    api = mock.MagicMock(evaluate=evaluate)
+    api.connect = nullcontext
+    api.train.return_value = mock.Mock(stopped=None, export_dir="own")
+    api.list_deployments.return_value = [mock.Mock(app_name="raylm", serving={"assistant": version})] if serving else []
+    program["main"].__globals__["raylm"] = api
+    succeeds = is_deployed or serving == "own"
+    with nullcontext() if succeeds else pytest.raises(SystemExit, match=outcome):
+        program["main"](program["parser"].parse_args(["--against=stand-in"]))
+    assert not succeeds or outcome in capsys.readouterr().out
+    assert (api.deploy.called, verdicts) == (is_deployed, {})
 
 
 @pytest.mark.slow

@@ -264,6 +264,8 @@ def test_train_and_deploy_runs_as_a_job(
     try:
         job = submit(*command)
         assert job.returncode == 0, job.stdout[-4000:]
+        retried = submit(*command)
+        assert (retried.returncode, "is already serving" in retried.stdout) == (0, True), retried.stdout[-4000:]
         served, trained = score_server_and_run(f"{url}/v1", tmp_path / "out/fine-tuned", tmp_path)
         assert served == pytest.approx(trained, abs=1e-3)
         streamed = subprocess.check_output([BIN / "python", ROOT / "serve/client.py", "why", f"--url={url}/v1"])

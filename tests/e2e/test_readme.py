@@ -118,7 +118,7 @@ def check_command(line: str, page: Path, folder: Path) -> None:
 def check_settings(options: argparse.Namespace) -> None:
     config_class = find_class(options.config_class)
     source = options.config
-    if getattr(options, "status", False) or getattr(options, "delete", False):
+    if any(getattr(options, name, False) for name in ("status", "rollback", "delete")):
         source = "m"
     if config_class is SweepConfig and options.resume not in (None, "auto"):
         source = {"space": {"learning_rate": "suggested"}, "budget.trials": 1}

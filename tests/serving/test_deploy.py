@@ -65,7 +65,7 @@ def test_a_plan_names_files_that_are_found_from_any_folder(
     assert (stored["config"]["api_key_file"], len(stored["models"])) == (str(tmp_path / "key"), 3)
     monkeypatch.chdir("/")
     again = plan(models=[model["requested"] for model in stored["models"]], api_key_file=found.config.api_key_file)
-    assert again.models == found.models
+    assert [model.version for model in again.models] == [model.version for model in found.models]
 
 
 def test_only_one_at_a_time_changes_the_application(ray_cluster: Any, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -111,7 +111,8 @@ def test_a_deployment_on_a_port_in_use_fails(ray_cluster: Any, served_model_dir:
     [
         (["port=1"], "model is missing"),
         (["--status", "model"], "can't be combined with this option"),
-        (["--delete", "port=1"], "can't be combined with this option"),
+        (["--delete", "start_timeout_s=1"], "can't be combined with this option"),
+        (["--rollback", "api_key_file=key"], "can't be combined with this option"),
     ],
 )
 def test_what_the_command_refuses(words: list[str], message: str, capsys: pytest.CaptureFixture[str]) -> None:
@@ -139,6 +140,7 @@ def cluster(monkeypatch: pytest.MonkeyPatch) -> mock.Mock:
         "_connect_to_cluster": nullcontext(),
         "hold_application_lock": nullcontext(),
         "hold_serve_lock": nullcontext(),
+        "find_nodes": [Node({"CPU": 8})],
         "read_running_plans": [plan(models=MODELS)],
         "read_running_options": {name: {"version": "old"} for name in ("gateway", "engine-a", "engine-b")},
         "start_proxy": HttpProxy("127.0.0.1", 8000, "running", has_tls=False),
@@ -206,3 +208,18 @@ def test_a_failed_upgrade_restores_the_running_replicas(cluster: mock.Mock, erro
         deploy_app(load_config(ServeConfig, {"models": [*MODELS, {"model": "c"}]}))
     assert list_kept(cluster)[1:] == [{"gateway": True, "engine-a": True, "engine-b": True}]
     cluster.claim_application.assert_not_called()
+
+
+def test_a_failed_upgrade_or_rollback_keeps_the_version_before(cluster: mock.Mock) -> None:
+    def read_submitted() -> ServePlan:
+        return list_deployments(cluster.submit_application.call_args.args[0])["engine-a"].init_kwargs["plan"]
+
+    deploy_app(load_config(ServeConfig, {"models": MODELS, "engine.seed": 1}))
+    upgraded = read_submitted()
+    cluster.read_running_plans.return_value = [upgraded]
+    for words in (["a", "gateway=always", "drop_names=b", "engine.seed=2"], ["--rollback", "app_name=raylm"]):
+        cluster.wait_for_application.side_effect = [ServingError("a", "did not start."), None]
+        assert main(["deploy", *words, "start_timeout_s=5"]) == 2
+        assert cluster.wait_for_application.call_args_list[-2].args[0].config.start_timeout_s == 5
+        assert read_submitted() == upgraded
+    assert all(model.previous for model in upgraded.models)

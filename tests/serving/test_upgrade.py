@@ -115,7 +115,8 @@ def test_keeping_everything_gives_the_same_server() -> None:
     assert "s3cret" not in message
     kept = plan_of(f"b {read_advice(message, 'keep')}")
     check_upgrade(running, kept)
-    assert (kept.models, kept.admission) == (running.models, running.admission)  # both runs have the same export
+    model = kept.models[0].replace({"deployed_at": running.models[0].deployed_at})
+    assert ((model,), kept.admission) == (running.models, running.admission)  # both runs have the same export
     upgrade(running, f"b {read_advice(message, 'drop')}")
 
 

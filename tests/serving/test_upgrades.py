@@ -4,10 +4,8 @@ HAProxy reaches the `support` application's replica directly, and the `tools` ap
 """
 
 import json
-import threading
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -24,6 +22,7 @@ from raylm.serving.deploy import Deployment, delete_deployment, list_deployments
 from raylm.serving.locks import claim_application, read_owner
 from raylm.serving.proxy import find_proxy
 from raylm.serving.status import list_applications
+from tests.serving.load import REQUEST, keep_busy
 from tests.serving.servers import PLAIN, exported_metrics
 from tests.support.ports import free_port
 from tests.support.processes import command_line, engine_processes
@@ -31,8 +30,6 @@ from tests.support.tiny_model import build_tiny_model
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.needs_vllm]
-
-REQUEST = {"prompt": [5, 6, 7, 8, 9], "max_tokens": 48, "temperature": 0, "ignore_eos": True}
 
 
 @dataclass(frozen=True)
@@ -71,28 +68,8 @@ class App:
         return str(response.json()["choices"][0]["text"])
 
 
-@contextmanager
-def check_responds_throughout(app: App, *, pause_s: float) -> Iterator[None]:
-    """Sends streaming and plain requests during the block, each kind on a kept-alive connection. None may fail."""
-    has_ended = threading.Event()
-
-    def send_requests(stream: bool) -> None:
-        body = {**REQUEST, "model": app.name, "stream": stream}
-        with httpx.Client(headers={"authorization": f"Bearer {app.key}"}, timeout=300, **PLAIN) as client:
-            while not has_ended.is_set():
-                response = client.post(f"{app.url}/v1/completions", json=body)
-                assert response.status_code == 200, response.text
-                assert not stream or "data: [DONE]" in response.text
-                has_ended.wait(pause_s)
-
-    with ThreadPoolExecutor(2) as executor:
-        clients = [executor.submit(send_requests, stream) for stream in (False, True)]
-        try:
-            yield
-        finally:
-            has_ended.set()
-    for client in clients:
-        client.result()
+def check_responds_throughout(app: App, *, pause_s: float) -> AbstractContextManager[object]:
+    return keep_busy(app.url, app.name, app.key, pause_s=pause_s)
 
 
 @pytest.fixture(scope="module")

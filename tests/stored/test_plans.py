@@ -12,6 +12,7 @@ from raylm.config.serving import ModelArgs, ServeConfig
 from raylm.errors import ServingError
 from raylm.serving.application import build_application
 from raylm.serving.plan import PlannedModel, ServePlan, plan_server
+from raylm.serving.rollback import plan_rollback
 from raylm.serving.running_plan import SERVE_PLAN
 from raylm.serving.upgrade import check_upgrade
 from raylm.stored import reader
@@ -44,13 +45,17 @@ def test_upgrading_an_old_open_server_says_what_to_set(served_model_dir, monkeyp
 
     def upgrade(words):
         config = load_config(ServeConfig, str(served_model_dir), ["name=m", "host=0.0.0.0", *words.split()])
-        plan_server(config, [Node({"CPU": 8})], check=lambda plan: check_upgrade(running, plan))
+        nodes = [Node({"CPU": 8})]
+        return plan_server(config, nodes, running=running.models, check=lambda plan: check_upgrade(running, plan))
 
     with pytest.raises(ServingError, match=r"add: (engine.seed=1 ?|max_model_len=64 ?){2}\n"):
         upgrade("")
     with pytest.raises(ServingError, match="set api_key_file=none"):
         upgrade("max_model_len=64 engine.seed=1")
-    upgrade("max_model_len=64 engine.seed=1 api_key_file=none")
+    upgraded = upgrade("max_model_len=64 engine.seed=1 api_key_file=none")
+    assert upgraded.models[0].previous.args.model == running.models[0].args.model
+    with pytest.raises(ServingError, match=r"an earlier raylm.*deploy it by its path"):
+        plan_rollback([upgraded], time=0)
 
 
 def test_an_old_plan_follows_a_later_releases_changes(monkeypatch):
