@@ -50,21 +50,24 @@ def main(args: argparse.Namespace) -> None:
             print(f"{production.path} is already serving.")
             return
 
-        require_verdict(run, "auto", ["better"], args)  # auto is the model that the run started from
-        if rival := production.path if production else args.against:
-            require_verdict(run, rival, ["better", "within noise"], args)
+        comparison = raylm.evaluate(run, use_gpu=args.use_gpu, output=os.path.join(args.output, "evals"))
+        print(comparison)
+        if comparison.verdict != "better":
+            sys.exit(f"Not deployed: the verdict is '{comparison.verdict}' against its base.")
+        rival = production.path if production else args.against
+        if rival:
+            require_no_worse(run, rival, args)
 
         num_gpus = {"auto": "auto", "true": 1, "false": 0}[args.use_gpu]
         deployment = raylm.deploy(run, name=NAME, num_gpus=num_gpus, port=args.port)
         print(f"Serving at {deployment.url}/v1 until Ray stops.")
 
 
-def require_verdict(run: raylm.TrainResult, against: str, accepted: list[str], args: argparse.Namespace) -> None:
-    """Ends the job unless the run gets an accepted verdict. evaluate() leaves out rows that either model trained on."""
-    comparison = raylm.evaluate(run, against=against, use_gpu=args.use_gpu, output=os.path.join(args.output, "evals"))
+def require_no_worse(run: raylm.TrainResult, rival: str, args: argparse.Namespace) -> None:
+    """Ends the job unless the run holds up against its rival. evaluate() leaves out the rows that either trained on."""
+    comparison = raylm.evaluate(run, against=rival, use_gpu=args.use_gpu, output=os.path.join(args.output, "evals"))
     print(comparison)
-    rival = "its base" if against == "auto" else against
-    if comparison.verdict not in accepted:
+    if comparison.verdict not in ("better", "within noise"):
         sys.exit(f"Not deployed: the verdict is '{comparison.verdict}' against {rival}.")
     for searches in comparison.near_duplicates.rows.values():
         for model, search in searches.items():

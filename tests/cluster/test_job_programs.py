@@ -101,7 +101,7 @@ def test_what_train_and_deploy_ships(
 ) -> None:
     """Only its decisions. tests/serving/test_next_version.py has real models and a real server."""
 
-    def evaluate(run: object, *, against: str, **_: object) -> mock.Mock:
+    def evaluate(run: object, *, against: str = "auto", **_: object) -> mock.Mock:
         search = NearDuplicates(problem="its run was deleted." if against == "unchecked" else "")
         return mock.Mock(
             verdict=verdicts.pop(against), near_duplicates=DuplicateReport({"": {against: search}}, [], {})
