@@ -18,9 +18,9 @@ SCALING_SETTINGS = {"num_replicas", "target_ongoing_requests", "downscale_delay_
 _SERVER_SETTINGS = {"name", "aliases", "share_prefix_cache", *SCALING_SETTINGS}
 _SERVER_ENGINE_KEY = re.compile(
     r"allowed_\w+|allow_credentials|trust_request_\w+|limit_mm_per_prompt|enable_scale_out|middleware|root_path"
-    r"|ssl_\w+|hf_token|otlp_traces_endpoint|enable_log_\w+|max_log_len"
+    r"|ssl_\w+|otlp_traces_endpoint|enable_log_\w+|max_log_len"
 )
-"""vLLM's arguments for what clients may do, for credentials, and for where prompts and traces end up."""
+"""vLLM's arguments for what clients may do, and for where prompts and traces end up."""
 _SIZE_SETTINGS = {
     *("num_cpus", "num_gpus", "kv_cache_gib", "max_loras", "max_lora_rank", "placement_group_strategy"),
     *ActorPlacementConfig.model_fields,
@@ -37,7 +37,7 @@ def has_same_settings(old: ModelArgs, new: ModelArgs) -> bool:
 
 
 def drop_server_options(args: ModelArgs) -> ModelArgs:
-    """Returns the settings without the server's `engine` options, which may include a token."""
+    """Returns the settings without the server's `engine` options."""
     engine = {key: value for key, value in args.engine.items() if not _SERVER_ENGINE_KEY.fullmatch(key)}
     return args.replace({"engine": engine})
 

@@ -1,6 +1,7 @@
 """A model's second week, as in docs/next-version.md, with real training, evaluations and servers."""
 
 import json
+import re
 import runpy
 import shlex
 import time
@@ -74,7 +75,7 @@ def test_the_second_week(url: str, tmp_path: Path, capsys: pytest.CaptureFixture
     comparison = run("raylm evaluate runs/v2 --against runs/v1 --fail-if worse")
     assert "better" in comparison
     assert "not checked" not in comparison
-    run("raylm runs")
+    assert len(set(re.findall(r"tickets\.csv@\w+", run("raylm runs")))) == 2
 
     with keep_busy(url, "assistant", KEY, pause_s=0.2) as responses:
         run("raylm deploy server.yaml model=runs/v2 limits.max_request_mib=0.01")
