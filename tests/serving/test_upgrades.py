@@ -118,6 +118,7 @@ def test_an_upgrade_under_load_loses_no_request(support: App, models: dict[str, 
 
 def test_after_a_failed_upgrade_the_previous_version_keeps_serving(support: App, models: dict[str, Path]) -> None:
     before = support.generate_text()
+    [deployed] = list_deployments(app_name="support")
     owner = claim_application("support")
     with (
         check_responds_throughout(support, pause_s=1),
@@ -125,7 +126,8 @@ def test_after_a_failed_upgrade_the_previous_version_keeps_serving(support: App,
     ):
         support.deploy(models["broken"])
     assert support.generate_text() == before
-    assert [each.status for each in list_deployments(app_name="support")] == ["RUNNING"]
+    [after] = list_deployments(app_name="support")
+    assert (after.status, after.serving, after.previous) == ("RUNNING", deployed.serving, deployed.previous)
     assert read_owner("support") == owner
 
 
