@@ -69,5 +69,9 @@ CHANGES: list[Change] = [
     Added("evaluation report", "files", was={}),
     Added("evaluation report", "time", was=None),
     Added("settings", "metrics.log_model", was=False),
+    Added("serve plan", "models.*.files", was={}),
+    Added("serve plan", "models.*.step", was=None),
+    Added("serve plan", "models.*.deployed_at", was=None),
+    Added("serve plan", "models.*.previous", was=None),
 ]
 """An entry's `kind` is the name of a `Stored` type, or `settings` for training settings wherever they're stored."""
