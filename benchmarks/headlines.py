@@ -192,7 +192,8 @@ HEADLINES = (
         "with a fast GPU.",
         depends_on_cpu="partly",
         reason="Both have the same engine. raylm adds a proxy and admission control, but sends fewer, longer chunks "
-        "under load. Here they share the cores with the model and the client.",
+        "under load. Here they share the cores with the model and the client. raylm's smaller cache blocks bring the "
+        "first token sooner, and vLLM's server has that option too (`--block-size 32`).",
     ),
     Headline(
         title="Server startup",
