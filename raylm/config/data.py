@@ -59,7 +59,8 @@ class SourceConfig(BaseConfig):
     ignore a column with content. `lines` reads a text file as one example per line."""
     columns: ColumnNames = {}
     """Maps the format's keys to your column names, such as {question: problem, answer: solution}. List several columns
-    to join them, skipping any that a row lacks: {question: [context, problem]}. {images: []} ignores images."""
+    to join them, skipping any that a row lacks: {question: [context, problem]}. An empty list leaves out the
+    column with that name, as in {system: []}, and {images: []} ignores all images."""
     weight: float = Field(default=1.0, gt=0, le=1000)
     """How many times each row is used per epoch. 2 uses every row twice; 0.5 uses half the rows in one epoch and the
     rest in the next. Only for `data.train`."""

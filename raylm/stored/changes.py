@@ -69,5 +69,11 @@ CHANGES: list[Change] = [
     Added("evaluation report", "files", was={}),
     Added("evaluation report", "time", was=None),
     Added("settings", "metrics.log_model", was=False),
+    Added("job", "request.ignored_columns", was=[]),
+    Added("job", "request.sheet", was=None),
+    Added("job", "request.encoding", was=None),
+    Added("job", "request.validation_layout", was=None),
+    Added("job", "request.skip_bad_rows", was=False),
+    Widened("job", "request.format"),
 ]
 """An entry's `kind` is the name of a `Stored` type, or `settings` for training settings wherever they're stored."""

@@ -16,6 +16,7 @@ from raylm.ui.views import routes as views
 _SCRIPTS = (
     "reports/pages/charts.js",
     "ui/views/views.js",
+    "ui/new_run/data_file.js",
     "ui/new_run/new_run.js",
     "reports/pages/chat.js",
     "ui/shell.js",

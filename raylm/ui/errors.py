@@ -9,8 +9,9 @@ from starlette.exceptions import HTTPException
 
 from raylm.errors import ColumnsError, RaylmError
 from raylm.serving.middleware.asgi import make_error_body
-from raylm.ui.fine_tuning.fields import LABELS, add_form_labels, add_request_fields, ask_for_columns, ask_for_roles
+from raylm.ui.fine_tuning.fields import LABELS, add_request_fields, ask_for_columns
 from raylm.ui.folder import NotFoundError
+from raylm.ui.new_run.advice import explain_error
 
 _MAX_FAULTS = 10
 
@@ -35,7 +36,7 @@ def _respond_with_error(request: Request, error: RaylmError) -> Response:
     """Responds with the command line's message, and the sender's names for its settings."""
     message = str(error)
     if request.url.path.startswith("/views/new"):
-        message = ask_for_roles(error) if isinstance(error, ColumnsError) else add_form_labels(message)
+        message = explain_error(error)
     elif request.url.path.startswith("/v1/fine_tuning/"):
         message = ask_for_columns(error) if isinstance(error, ColumnsError) else add_request_fields(message)
     return make_error_response(404 if isinstance(error, NotFoundError) else 400, message)

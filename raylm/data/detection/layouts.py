@@ -14,6 +14,7 @@ from raylm.data.formats.renaming import (
     MESSAGE_COLUMNS,
     PROMPT_SOURCE_KEYS,
     fold_name,
+    get_ignored_columns,
     get_mapped_columns,
     respell_columns,
 )
@@ -82,7 +83,7 @@ def _read_column_names(file: SourceFile) -> set[str]:
 def _apply_best_layout(source: SourceConfig, layouts: list[DatasetLayout], record: ExportRecord) -> SourceConfig:
     best = max(layouts, key=lambda layout: len(layout.columns), default=DatasetLayout())
     ignores_images = all(() in map(dataset.columns.get, IMAGE_KEYS) for dataset in record.layouts)
-    inherited = {key: name for key, name in best.columns.items() if name or ignores_images}
+    inherited = {key: name for key, name in best.columns.items() if name or ignores_images or key not in IMAGE_KEYS}
     if columns := inherited | source.columns:
         mapping = (
             f"{key}: {name if isinstance(name, str) else ','.join(name) or 'none'}" for key, name in columns.items()
@@ -99,7 +100,8 @@ def _fit_layout(trained: DatasetLayout, names: Collection[str]) -> DatasetLayout
     if not missing:
         return trained
     columns = {key: name for key, name in trained.columns.items() if key not in missing}
-    own_prompts = {*columns, *MESSAGE_COLUMNS}.intersection(names) - get_mapped_columns(needed)
+    known = get_mapped_columns(needed) | get_ignored_columns(needed)
+    own_prompts = {*columns, *MESSAGE_COLUMNS}.intersection(names) - known
     if own_prompts or missing.intersection(PROMPT_SOURCE_KEYS):
         return None
     return DatasetLayout(trained.format if trained.format in OPTIONAL_KEYS else "auto", columns)

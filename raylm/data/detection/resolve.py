@@ -50,6 +50,7 @@ from raylm.data.formats.renaming import (
     Aliases,
     Columns,
     fold_name,
+    get_ignored_columns,
     get_mapped_columns,
     name_columns,
     respell_columns,
@@ -243,6 +244,7 @@ def decide_columns(
     sample = read_sample(file)
     rows = load_objects(sample)
     columns = respell_columns(file.columns, set(list_columns(rows)))
+    rows = drop_columns(rows, get_ignored_columns(columns))
     unmapped = drop_columns(rows, get_mapped_columns(columns))
     images = find_image_columns(unmapped, file.image_folder or file.path)
     has_image_key = any(collect_values(key, unmapped) for key in IMAGE_KEYS)

@@ -2,8 +2,8 @@
 
 calamine reads the values, also from .xls files, but knows neither number formats nor formulas. openpyxl adds those.
 
-As a program, it converts the workbook on stdin with limited memory. It prints the workbook's problem, or fails if the
-CSV text exceeds argv[1] MiB.
+As a program, it converts the visible sheets of the workbook on stdin with limited memory. It prints the workbook's
+problem, or fails if the CSV text exceeds argv[1] MiB.
 """
 
 import csv
@@ -12,13 +12,17 @@ import sys
 import warnings
 import zipfile
 from functools import lru_cache
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from raylm.data.files.number_formats import format_plain, format_shown
 from raylm.data.problems import RowProblem
 from raylm.data.schema import PROBLEM_MARK
 from raylm.errors import first_line, join_names, suggest_name
 
+if TYPE_CHECKING:
+    from python_calamine import CalamineSheet
+
+_Formats = dict[str, dict[tuple[int, int], str]]
 MAX_UNPACKED_BYTES = 512 * 2**20
 MAX_CELLS = 2**24
 """Includes the empty cells above and to the left of the last value, since calamine allocates them."""
@@ -34,6 +38,31 @@ def export_sheet(content: bytes, name: str | None, *, plain: bool = False) -> io
     Raises:
         RowProblem: The workbook can't be read or is too large, or it isn't clear which sheet is meant.
     """
+    sheets, formats = _open_sheets(content, name, plain=plain)
+    if len(sheets) > 1:
+        remedy = f'Choose one, as in {{path: FILE, sheet: "{sheets[0].name}"}}, or hide the others in Excel.'
+        raise RowProblem(f"has several sheets with data: {join_names(sheet.name for sheet in sheets)}.", remedy)
+    rows: list[list[Any]] = sheets[0].to_python(skip_empty_area=False, preserve_errors=not plain, empty_as_none=True)
+    if not plain:
+        _apply_formats(rows, formats.get(sheets[0].name))
+    for (top, column), (bottom, _) in sheets[0].merged_cell_ranges:
+        for cells in rows[top + 1 : bottom + 1]:
+            if column < len(cells) and any(cell not in ("", None) for cell in cells):  # an empty row stays empty
+                cells[column] = rows[top][column]
+    text = io.StringIO(newline="")
+    csv.writer(text).writerows(["" if cell is None else format_plain(cell) for cell in cells] for cells in rows)
+    text.seek(0)
+    return text
+
+
+def list_sheets(content: bytes) -> list[str]:
+    """Returns the names of the visible sheets that have a header and rows. Raises RowProblem like `export_sheet`."""
+    sheets, _ = _open_sheets(content, None, plain=False)
+    return [sheet.name for sheet in sheets]
+
+
+def _open_sheets(content: bytes, name: str | None, *, plain: bool) -> tuple[list["CalamineSheet"], _Formats]:
+    """Returns the named sheet or else the visible ones, if they have a header and rows, and their number formats."""
     from python_calamine import CalamineError, SheetVisibleEnum, load_workbook
 
     _check_size(len(content))
@@ -56,20 +85,7 @@ def export_sheet(content: bytes, name: str | None, *, plain: bool = False) -> io
     sheets = [sheet for sheet in sheets if sheet.height > 1]
     if not sheets:
         raise RowProblem("has no rows below a header.", "Put the column names in the sheet's first row.")
-    if len(sheets) > 1:
-        remedy = f'Choose one, as in {{path: FILE, sheet: "{sheets[0].name}"}}, or hide the others in Excel.'
-        raise RowProblem(f"has several sheets with data: {join_names(sheet.name for sheet in sheets)}.", remedy)
-    rows: list[list[Any]] = sheets[0].to_python(skip_empty_area=False, preserve_errors=not plain, empty_as_none=True)
-    if not plain:
-        _apply_formats(rows, formats.get(sheets[0].name))
-    for (top, column), (bottom, _) in sheets[0].merged_cell_ranges:
-        for cells in rows[top + 1 : bottom + 1]:
-            if column < len(cells) and any(cell not in ("", None) for cell in cells):  # an empty row stays empty
-                cells[column] = rows[top][column]
-    text = io.StringIO(newline="")
-    csv.writer(text).writerows(["" if cell is None else format_plain(cell) for cell in cells] for cells in rows)
-    text.seek(0)
-    return text
+    return sheets, formats
 
 
 def _check_size(num_bytes: int) -> None:
@@ -78,14 +94,14 @@ def _check_size(num_bytes: int) -> None:
 
 
 @lru_cache(maxsize=1)
-def _read_formats(content: bytes, name: str | None) -> dict[str, dict[tuple[int, int], str]]:
+def _read_formats(content: bytes, name: str | None) -> _Formats:
     """Returns each sheet's number formats by row and column, for the cells that have a formula or aren't plain.
     Raises RowProblem if the sheets are too large."""
     from openpyxl import load_workbook
 
     parts = zipfile.ZipFile(io.BytesIO(content)).infolist()
     _check_size(sum(part.file_size for part in parts if "/media/" not in part.filename))
-    formats: dict[str, dict[tuple[int, int], str]] = {}
+    formats: _Formats = {}
     num_read = 0
     earlier_area = 0
     with warnings.catch_warnings(action="ignore"):  # they're about what saving it would lose
@@ -144,7 +160,8 @@ if __name__ == "__main__":
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
     resource.setrlimit(resource.RLIMIT_AS, (_TRIAL_BYTES, _TRIAL_BYTES))
     try:
-        lines = export_sheet(sys.stdin.buffer.read(), None)
+        packed = sys.stdin.buffer.read()
+        lines = (line for title in list_sheets(packed) for line in export_sheet(packed, title))
         sys.exit(sum(len(line.encode()) for line in lines) > float(sys.argv[1]) * 2**20)
     except RowProblem as problem:
         sys.stdout.buffer.write(str(problem).encode())

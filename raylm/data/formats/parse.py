@@ -221,7 +221,7 @@ def parse_row(
         row = _attach_images(row, renamed.get("images"))
     except RowProblem as problem:
         raise name_columns_in(problem, {**own_names, **columns}) from None
-    if columns and (unread := sorted(columns.keys() - tracked.read_keys - set(IMAGE_KEYS))):
+    if columns and (unread := sorted((columns.keys() & renamed.keys()) - tracked.read_keys - set(IMAGE_KEYS))):
         raise LayoutProblem(f"has a column set as {unread[0]}, but its other columns match a format without it.")
     texts = {key: value for key, value in renamed.items() if key in tracked.read_keys and isinstance(value, str)}
     required_keys: tuple[str, ...] = _COMPLETION_KEYS

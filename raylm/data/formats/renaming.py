@@ -11,7 +11,8 @@ from raylm.data.problems import LayoutProblem, RowProblem, as_utf8
 from raylm.data.schema import MESSAGE_KEYS, WrongType, describe_type, format_as_text, parse_if_json
 
 Columns = Mapping[str, str | tuple[str, ...]]
-"""Key in the format -> column in the data, or columns that are joined."""
+"""Key in the format -> column in the data, or columns that are joined. An empty list leaves out the column that
+has the key's name."""
 Aliases = Mapping[str, str]
 """Column in the data -> the key that raylm has chosen for it. Unlike with `Columns`, a row may lack the column."""
 
@@ -96,6 +97,11 @@ def get_mapped_columns(columns: Columns) -> set[str]:
     return mapped
 
 
+def get_ignored_columns(columns: Columns) -> set[str]:
+    """Returns the dataset columns that `columns` leaves out, as in `{system: []}`."""
+    return {key for key, names in columns.items() if names == ()} - get_mapped_columns(columns)
+
+
 def name_columns(key: str, columns: Columns) -> str:
     """Returns the dataset's column names for a format key."""
     names = columns.get(key, key)
@@ -127,9 +133,9 @@ def _apply_columns(instance: dict[str, Any], columns: Columns) -> dict[str, Any]
     if not columns.keys().isdisjoint(IMAGE_KEYS):  # either key replaces both
         row = {key: value for key, value in row.items() if key not in IMAGE_KEYS}
     for key, names in columns.items():
-        if names == () and key in IMAGE_KEYS:
-            continue
-        if not isinstance(names, str):
+        if names == ():
+            row.pop(key, None)
+        elif not isinstance(names, str):
             values = [instance[name] for name in names if instance.get(name) not in (None, "", [])]
             if key in COMPLETION_KEYS and len(names) == 1:
                 values = [format_completion(value, key) for value in values]

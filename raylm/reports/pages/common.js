@@ -26,7 +26,9 @@ async function call(path, {json, ...options} = {}) {
     headers["content-type"] = "application/json"
     options = {method: "POST", body: JSON.stringify(json), ...options}
   }
-  const response = await fetch(path, {headers, ...options})
+  const response = await fetch(path, {headers, ...options}).catch(error => {
+    throw error instanceof TypeError ? new Error("Can't reach the server. Check that it's running, then try again.") : error
+  })
   if (response.ok) return response
   const body = await response.json().catch(() => ({}))
   throw new RequestError(body.error?.message ?? `The server responded with status ${response.status}.`, response.status)

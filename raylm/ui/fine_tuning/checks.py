@@ -23,11 +23,12 @@ IMPORT_LOCK = threading.Lock()
 
 @dataclass(frozen=True, slots=True)
 class CheckedRows:
-    """The counts of the training file, its first rows as the model sees them, and the validation set's size."""
+    """The counts of the training file, its first rows as the model sees them, and the validation set's counts."""
 
     report: "DataReport"
     preview: "list[PreviewRow]"
     num_validation_rows: int
+    validation_report: "DataReport | None"
 
 
 def check_rows(config: TrainConfig) -> CheckedRows:
@@ -55,9 +56,12 @@ def _check_cached(config_json: str) -> CheckedRows:
     report = check_dataset(train.copy_with(setting=train.files[0].path), objective)
     resolved.check_long_rows(report, "data.train")
     num_validation_rows = report.for_evaluation
+    validation_report = None
     if resolved.eval_files:
         validation = resolved.open_eval().copy_with(setting=resolved.eval_files[0].path)
         validation_report = check_dataset(validation, objective)
         resolved.check_long_rows(validation_report, "data.eval")
         num_validation_rows = validation_report.used
-    return CheckedRows(report, list(preview_rows(train, count=_NUM_PREVIEW_ROWS)), num_validation_rows)
+    return CheckedRows(
+        report, list(preview_rows(train, count=_NUM_PREVIEW_ROWS)), num_validation_rows, validation_report
+    )

@@ -23,6 +23,9 @@ FIELDS = {
     "data.eval_ratio": JobField("eval_ratio", "Validation split"),
     "data.system": JobField("system", "System prompt"),
     "data.max_seq_len": JobField("max_seq_len", "Max sequence length"),
+    "data.encoding": JobField("encoding", "Encoding"),
+    "data.on_bad_row": JobField("skip_bad_rows", "Skip rows that can't be used"),
+    "data.max_bad_ratio": JobField("skip_bad_rows", "Skip rows that can't be used"),
     "training.method": JobField("recipe", "Method"),
     "training.strategy": JobField("strategy", "Strategy"),
     "optimizer.name": JobField("optimizer", "Optimizer"),
@@ -36,7 +39,7 @@ FIELDS = {
     "cluster.num_workers": JobField("num_workers", "Workers"),
     "run.seed": JobField("seed", "Seed"),
 }
-LABELS = {field.name: field.label for field in FIELDS.values()}
+LABELS = {field.name: field.label for field in FIELDS.values()} | {"gpu_memory_gib": "VRAM"}
 _SETTING = re.compile(r"(?<![\w./'-])(?:\w+(?:\.\w+)+|\w+(?=: \{|`|=)|\w+_\w+\b(?!/))")
 """A dotted name, a short name with its value or an underscore, or a dataset's key in YAML or backticks."""
 
@@ -53,19 +56,14 @@ def add_request_fields(message: str) -> str:
     """Returns a message unchanged, followed by the API's names for the settings in it."""
     names = {key: field.name for key, field in FIELDS.items()}
     names["objective.name"] = "method.type (supervised or dpo)"
+    names["data.on_bad_row"] = names["data.max_bad_ratio"] = "skip_bad_rows (true or false)"
     names["training.resume"] = "the job's /resume endpoint (to change a setting, create a new job)"
     return _add_names(message, "In a request", names)
 
 
-def ask_for_roles(error: ColumnsError) -> str:
-    """Returns an error's message for the form, where each column has a menu."""
-    roles = [
-        f"{key} for “{name}”"
-        for key, names in error.columns.items()
-        for name in ([names] if isinstance(names, str) else names)
-    ]
-    example = f", such as {' and '.join(roles)}" if roles else ""
-    return f"{error.where}: {error.problem} Choose the role of each column{example}."
+def needs_command_line(text: str) -> bool:
+    """Returns whether a text names a training setting that jobs don't have."""
+    return any(key not in FIELDS and _is_setting(key) for key in _find_keys(text).values())
 
 
 def ask_for_columns(error: ColumnsError) -> str:
@@ -74,13 +72,22 @@ def ask_for_columns(error: ColumnsError) -> str:
     return f"{error.where}: {error.problem} Set the request's columns field to the column for each role{example}."
 
 
-def _add_names(message: str, place: str, names: dict[str, str]) -> str:
+def _find_keys(message: str) -> dict[str, str]:
+    """Returns the words in a message that may be settings, each with its dotted key."""
     short_names = list_advised_names(TrainConfig)
     advised = {name: key for key, name in short_names.items() if "_" in name or f"{name}=" in message}
-    keys = {word: advised.get(word, word) for word in _SETTING.findall(message) if word != "output"}
+    return {word: advised.get(word, word) for word in _SETTING.findall(message) if word != "output"}
+
+
+def _is_setting(key: str) -> bool:
+    return "." in key and find_field(TrainConfig, key) is not None
+
+
+def _add_names(message: str, place: str, names: dict[str, str]) -> str:
+    keys = _find_keys(message)
     if known := [f"{word} is {names[key]}" for word, key in keys.items() if names.get(key, word) != word]:
         message += f" {place}, {'; '.join(known)}."
-    others = [word for word, key in keys.items() if key not in names and "." in key and find_field(TrainConfig, key)]
+    others = [word for word, key in keys.items() if key not in names and _is_setting(key)]
     if others:
         message += f" Only the command line can set {', '.join(others)}."
     return message

@@ -113,7 +113,7 @@ def find_job_of_run(config: UiConfig, run_name: str) -> FineTuneJob | None:
 def choose_run_dir(config: UiConfig, request: JobRequest) -> Path:
     """Returns an unused run directory. Its name doubles as the model name, so it mustn't clash with another job or a
     base model."""
-    wanted = re.sub(r"[^A-Za-z0-9_-]+", "-", request.suffix or "").strip("-_")
+    wanted = request.safe_suffix
     wanted = wanted or re.sub(r"[^a-z0-9]+", "-", f"{derive_model_name(request.model)}-{request.objective}".lower())
     taken = {folder.read_record().run_name for folder in _list_folders(config)}
     taken |= {*_RESERVED_NAMES, EVALUATIONS_FOLDER, *map(derive_model_name, (request.model, *list_models(config)))}

@@ -4,6 +4,8 @@ Fields are never passed straight to `raylm train`. settings.py derives the setti
 to code, paths or environment variables.
 """
 
+import re
+import unicodedata
 from typing import Annotated, Literal, Self, TypeVar
 
 from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, field_validator, model_validator
@@ -33,11 +35,32 @@ ColumnKey = Literal[
     "images",
 ]
 """Keys of `columns`, with the most common ones first."""
+ENCODINGS = {
+    "cp1252": "Western European (Windows-1252)",
+    "cp1250": "Central European (Windows-1250)",
+    "cp1251": "Cyrillic (Windows-1251)",
+    "cp1253": "Greek (Windows-1253)",
+    "cp1254": "Turkish (Windows-1254)",
+    "cp1255": "Hebrew (Windows-1255)",
+    "cp1256": "Arabic (Windows-1256)",
+    "cp1257": "Baltic (Windows-1257)",
+    "cp1258": "Vietnamese (Windows-1258)",
+    "cp874": "Thai (Windows-874)",
+    "cp932": "Japanese (Shift JIS)",
+    "gb18030": "Simplified Chinese (GBK)",
+    "cp950": "Traditional Chinese (Big5)",
+    "cp949": "Korean (EUC-KR)",
+    "mac-roman": "Western European (Mac)",
+}
+"""An encoding that Excel saves plain CSV in -> its label in the web UI."""
+_MAX_NAME_BYTES = 240
+"""File systems allow 255, and a name that's taken gets a number."""
 _OrAuto = Annotated[T | None, BeforeValidator(lambda value: None if value == "auto" else value)]
 """A value, or None for `auto`."""
 _Count = Annotated[int, Field(ge=1, le=1024)]
 _Factor = Annotated[float, Field(gt=0, le=1000)]
 _Text = Annotated[str, Field(max_length=512)]
+_Names = Annotated[list[_Text], Field(max_length=100)]
 
 
 class _ClosedModel(BaseModel):
@@ -89,8 +112,37 @@ class JobMethod(_ClosedModel):
         return section.hyperparameters if section else None
 
 
-class JobRequest(_ClosedModel):
-    """Body of `POST /v1/fine_tuning/jobs`. The fields from `recipe` on are not OpenAI's."""
+class FileLayout(_ClosedModel):
+    """How to read an upload. A field that doesn't apply to its file type is ignored."""
+
+    columns: dict[ColumnKey, _Text | _Names] = {}
+    ignored_columns: _Names = []
+    """Never used, even if their names or values mean something to raylm."""
+    format: Literal["text", "lines"] | None = None
+    """Whether a text file is one document, which is the default, or has one example per line."""
+    sheet: _Text | None = None
+    encoding: _Text | None = None
+
+    @field_validator("columns")
+    @classmethod
+    def refuse_repeated_columns(cls, columns: dict[str, str | list[str]]) -> dict[str, str | list[str]]:
+        """Columns of a list are joined, so repetitions would multiply the size of the rows."""
+        for names in columns.values():
+            if isinstance(names, list) and len(set(names)) < len(names):
+                raise ValueError("a list names a column twice. Remove the duplicate")
+        return columns
+
+    @field_validator("encoding")
+    @classmethod
+    def refuse_other_codecs(cls, name: str | None) -> str | None:
+        """Python has codecs that aren't meant for files, and some take quadratic time."""
+        if name is not None and name not in ENCODINGS:
+            raise ValueError(f"{name!r} isn't supported. Choose one of {', '.join(ENCODINGS)}")
+        return name
+
+
+class JobRequest(FileLayout):
+    """Body of `POST /v1/fine_tuning/jobs`. The training file's layout and the fields from `recipe` on are raylm's."""
 
     model: _Text
     training_file: _Text
@@ -107,24 +159,16 @@ class JobRequest(_ClosedModel):
     strategy: StrategyName | None = None
     lora_rank: Annotated[int, Field(ge=1, le=512)] | None = None
     """vLLM can't serve higher ranks."""
-    columns: dict[ColumnKey, _Text | Annotated[list[_Text], Field(max_length=100)]] = {}
-    format: Literal["lines"] | None = None
-    """Applies only to text files."""
+    validation_layout: FileLayout | None = None
+    """Default: the training file's."""
+    skip_bad_rows: bool = False
+    """Leave out any number of unusable rows, instead of refusing the job."""
     system: Annotated[str, Field(max_length=100_000)] | None = None
     eval_ratio: Annotated[float, Field(ge=0, lt=1)] | None = None
     learning_rate: Annotated[float, Field(gt=0, le=1)] | None = None
     max_seq_len: Annotated[int, Field(ge=8, le=2**20)] | None = None
     max_steps: Annotated[int, Field(ge=1, le=100_000)] | None = None
     num_workers: Annotated[int, Field(ge=1, le=64)] | None = None
-
-    @field_validator("columns")
-    @classmethod
-    def refuse_repeated_columns(cls, columns: dict[str, str | list[str]]) -> dict[str, str | list[str]]:
-        """Columns of a list are joined, so repetitions would multiply the size of the rows."""
-        for names in columns.values():
-            if isinstance(names, list) and len(set(names)) < len(names):
-                raise ValueError("a list names a column twice. Remove the duplicate")
-        return columns
 
     @field_validator("optimizer")
     @classmethod
@@ -162,6 +206,19 @@ class JobRequest(_ClosedModel):
     def options(self) -> SupervisedOptions:
         """The hyperparameters in `method`, or in the deprecated field."""
         return (self.method.hyperparameters if self.method else None) or self.hyperparameters or SupervisedOptions()
+
+    @property
+    def safe_suffix(self) -> str:
+        """`suffix` as a folder's name, or "". It keeps the letters of any script, and the dot in a version number."""
+        text = unicodedata.normalize("NFC", self.suffix or "")
+        kept = "".join(char if unicodedata.category(char)[0] in "LMN" or char in "_-." else " " for char in text)
+        name = "-".join(re.sub(r"(?<!\d)\.|\.(?!\d)", " ", kept).split()).strip("-_")
+        return name.encode()[:_MAX_NAME_BYTES].decode(errors="ignore")
+
+    @property
+    def layouts(self) -> list[FileLayout]:
+        """The layout of each of `file_ids`."""
+        return [self, self.validation_layout or self] if self.validation_file else [self]
 
     @property
     def file_ids(self) -> list[str]:

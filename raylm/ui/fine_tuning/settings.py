@@ -3,6 +3,7 @@
 import os
 import re
 from dataclasses import dataclass
+from functools import lru_cache
 from pathlib import Path
 
 from pydantic import JsonValue
@@ -10,12 +11,12 @@ from pydantic import JsonValue
 from raylm.config.load import load_config, to_yaml
 from raylm.config.train import TrainConfig
 from raylm.config.ui import UiConfig
-from raylm.errors import ConfigError, RaylmError, suggest_name
+from raylm.errors import ConfigError, DataError, RaylmError, join_names, suggest_name
 from raylm.optim.checks import check_optimizer_use
 from raylm.optim.registry import OPTIMIZERS
 from raylm.ui.fine_tuning.checks import CheckedRows, check_rows
 from raylm.ui.fine_tuning.recipes import build_recipe_settings, list_models
-from raylm.ui.fine_tuning.request import DpoOptions, JobRequest
+from raylm.ui.fine_tuning.request import DpoOptions, FileLayout, JobRequest
 from raylm.ui.fine_tuning.uploads import UploadStore
 from raylm.utils.cores import count_cores
 
@@ -81,6 +82,16 @@ def check_job(config: UiConfig, request: JobRequest) -> CheckedJob:
         raise
 
 
+@lru_cache(maxsize=64)  # an upload never changes
+def list_upload_sheets(path: Path) -> list[str]:
+    """Returns the sheets that a job may read, which are those that were tried on upload. Only a workbook has any."""
+    if path.suffix != ".xlsx":
+        return []
+    from raylm.data.files.workbooks import list_sheets
+
+    return list_sheets(path.read_bytes())
+
+
 def _check_limits(config: UiConfig, request: JobRequest) -> None:
     _check_model(config, request.model)
     num_cores = count_cores()
@@ -104,10 +115,7 @@ def _translate(request: JobRequest, paths: list[Path]) -> Settings:
     """Translates a request into settings. `paths` holds the training file, then the validation file if any."""
     model = Path(request.model).expanduser()
     model_path = str(model.absolute()) if model.exists() else request.model  # a job has another working directory
-    sources: list[JsonValue] = []
-    for path in paths:
-        keys = {"columns", "format"} if path.suffix in (".txt", ".md") else {"columns"}
-        sources.append({"path": str(path), **request.model_dump(include=keys, exclude_defaults=True)})
+    sources = [_build_source(path, layout) for path, layout in zip(paths, request.layouts, strict=True)]
     settings: Settings = {
         "model.path": model_path,
         "data.train": sources[0],
@@ -116,6 +124,8 @@ def _translate(request: JobRequest, paths: list[Path]) -> Settings:
         "data.system": request.system or None,
         "data.max_seq_len": request.max_seq_len,
         "data.allow_image_paths": False,
+        "data.on_bad_row": "quarantine" if request.skip_bad_rows else None,
+        "data.max_bad_ratio": 1 if request.skip_bad_rows else None,
         "run.seed": request.seed,
         **build_recipe_settings(request.model, request.recipe),
         "training.strategy": request.strategy,
@@ -133,3 +143,23 @@ def _translate(request: JobRequest, paths: list[Path]) -> Settings:
     if isinstance(request.options, DpoOptions):
         settings["objective.beta"] = request.options.beta
     return {key: value for key, value in settings.items() if value is not None}
+
+
+def _build_source(path: Path, layout: FileLayout) -> Settings:
+    """Returns an upload's dataset settings. Raises DataError if it's unclear which sheet to read."""
+    source: Settings = {"path": str(path)}
+    columns = layout.model_dump()["columns"]
+    columns |= {name: [] for name in layout.ignored_columns if name not in columns}
+    if columns:
+        source["columns"] = columns
+    if layout.format == "lines" and path.suffix in (".txt", ".md"):
+        source["format"] = layout.format
+    if sheets := list_upload_sheets(path):
+        if layout.sheet in sheets:
+            source["sheet"] = layout.sheet
+        elif layout.sheet or len(sheets) > 1:
+            problem = f"has no visible sheet {layout.sheet!r} with data." if layout.sheet else "has several sheets."
+            raise DataError(str(path), problem, f"Set sheet to one of {join_names(map(repr, sheets))}.")
+    elif layout.encoding:
+        source["encoding"] = layout.encoding
+    return source

@@ -3,7 +3,6 @@
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import cached_property
-from pathlib import Path
 
 from pydantic import JsonValue
 
@@ -12,7 +11,7 @@ from raylm.data.detection.advice import check_whole_examples
 from raylm.data.detection.columns import list_columns
 from raylm.data.detection.resolve import SourceFile, decide_columns
 from raylm.data.detection.rows import check_columns, read_first_rows
-from raylm.data.files.readers import read_rows
+from raylm.data.files.readers import SHEET_SUFFIXES, read_rows
 from raylm.data.formats.content import has_value, is_filled, is_messages
 from raylm.data.formats.parse import ParsedRow
 from raylm.data.formats.preference_pairs import classify_row
@@ -27,12 +26,13 @@ class ColumnSurvey:
     """What training would make of a file's columns without any settings. Only `names` is computed right away.
 
     Args:
+        file: With its sheet and encoding, but no columns.
         rows: The file's first rows.
     """
 
-    def __init__(self, path: Path, rows: Sequence[Mapping[str, JsonValue]]) -> None:
+    def __init__(self, file: SourceFile, rows: Sequence[Mapping[str, JsonValue]]) -> None:
         self.names = list_columns(rows)
-        self._path = path
+        self._unmapped = file
         self._rows = rows
 
     @property
@@ -51,7 +51,7 @@ class ColumnSurvey:
         """Returns each used column's key in the format. Empty if there's none, or if each row decides its own."""
         rows = self._rows
         aliases = self._file.aliases
-        is_table = self._path.suffix in (".csv", ".tsv", ".xlsx")
+        is_table = self._file.path.endswith(SHEET_SUFFIXES)
         has_one_mapping = aliases and all(row.keys() == rows[0].keys() for row in rows)
         if not (self.has_format and (is_table or has_one_mapping)):
             return {}
@@ -66,7 +66,7 @@ class ColumnSurvey:
 
     @cached_property
     def _file(self) -> SourceFile:
-        file = decide_columns(SourceFile(str(self._path)))
+        file = decide_columns(self._unmapped)
         with suppress(DataError):  # the model isn't chosen yet, and only a vision model needs a single image column
             file = decide_columns(file, lambda: True)
         return file
@@ -86,7 +86,7 @@ class ColumnSurvey:
         """Whether a column that looks empty is filled in further down."""
         checked = self._file.checked_columns
         blank = set(self.names) - checked if checked else set()
-        rows = (parse_if_json(raw.text) for raw in read_rows(self._file.path)) if blank else ()
+        rows = (parse_if_json(raw.text) for raw in read_rows(self._file.path, self._file.options)) if blank else ()
         return any(is_filled(name, row.get(name)) for row in rows if isinstance(row, dict) for name in blank)
 
 

@@ -8,7 +8,7 @@ from typing import get_args
 from pydantic import JsonValue
 
 from raylm.errors import DataError
-from raylm.ui.fine_tuning.request import ColumnKey
+from raylm.ui.fine_tuning.request import ColumnKey, FileLayout
 
 _NUM_SHOWN_ROWS = 4
 _MAX_CELL_CHARS = 300
@@ -22,7 +22,7 @@ class UploadColumn:
     """A column of an upload.
 
     Attributes:
-        key: Its detected key in `columns`, or "".
+        key: Its detected key in `columns`, "" if it's unused, or `automatic` if each row's format decides.
         is_listed: Whether `columns` must name it in a list, which allows missing values and converts numbers to text.
         cells: Its values in the first rows, shortened.
     """
@@ -46,20 +46,28 @@ class FirstRows:
     has_pairs: bool
 
 
-def read_upload_start(path: Path) -> FirstRows:
-    """Returns the columns of a file. It has none if no row can be read; the check of the job reports why.
+def read_upload_start(path: Path, layout: FileLayout) -> FirstRows:
+    """Returns a file's columns, read with the layout's sheet and encoding.
 
     Raises:
-        DataError: The file has too many columns, or one message per row.
+        DataError: No row can be read, or the file has too many columns or one message per row.
     """
     from raylm.data.detection.resolve import NUM_CHECKED_ROWS, SourceFile, load_objects, read_first_raw_rows
+    from raylm.data.files.readers import ReadOptions, format_position
     from raylm.ui.new_run.column_survey import ColumnSurvey
 
-    rows = load_objects(read_first_raw_rows(SourceFile(str(path)), NUM_CHECKED_ROWS))
-    survey = ColumnSurvey(path, rows)
+    file = SourceFile(str(path), options=ReadOptions(sheet=layout.sheet, encoding=layout.encoding))
+    raw_rows = read_first_raw_rows(file, NUM_CHECKED_ROWS)
+    if not raw_rows:
+        raise DataError(str(path), "has no rows.", "Add examples, below the column names if it's a table.")
+    rows = load_objects(raw_rows)
+    if raw_rows[-1].index < 0 or not rows:
+        bad = raw_rows[-1] if raw_rows[-1].index < 0 else raw_rows[0]
+        raise DataError(format_position(file.path, bad.index, bad.line), bad.problem or "isn't a JSON object.")
+    survey = ColumnSurvey(file, rows)
     if len(survey.names) > _MAX_COLUMNS:
         problem = f"has {len(survey.names):,} columns, but the web UI can only show {_MAX_COLUMNS}."
-        raise DataError(path.name, problem, "Remove the columns you don't need and upload it again.")
+        raise DataError(str(path), problem, "Remove the columns you don't need and upload it again.")
     keys = survey.find_keys()
     roles = {}
     if not survey.has_format:
@@ -69,7 +77,8 @@ def read_upload_start(path: Path) -> FirstRows:
     columns = []
     for name in survey.names:
         cells = [_format_cell(row.get(name, "")) for row in rows[:_NUM_SHOWN_ROWS]]
-        columns.append(UploadColumn(name, roles.get(name, ""), survey.must_be_listed(name), cells))
+        key = roles.get(name, "") if roles else "automatic"
+        columns.append(UploadColumn(name, key, survey.must_be_listed(name), cells))
     return FirstRows(columns, is_automatic=not roles, has_pairs=survey.has_pairs)
 
 

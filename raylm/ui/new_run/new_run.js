@@ -1,4 +1,5 @@
 // The form of `#/new`. It builds the request of a fine-tuning job, shows its preview and plan, and sends it.
+// The tab's sessionStorage has a draft of what the user has entered, so that it survives links and reloads.
 
 class NewRunForm extends HTMLElement {
   static #DELAY_MS = 400
@@ -6,26 +7,21 @@ class NewRunForm extends HTMLElement {
   #planning = new AbortController()
   #plannedSettings  // of the plan that's shown or under way
   #timer
-  // A cloned job's `columns`, sent as is until a role or the file changes. The menus can't express the order of a join.
-  #clonedColumns
+  #draftKey
+  #entries  // by control name. The other controls keep the page's value, or follow the model or the file.
 
-  async connectedCallback() {
-    if (this.form) return this.#scheduleUpdate()  // the user has come back to it
+  connectedCallback() {
     this.form = this.querySelector("form")
     this.fields = this.form.elements
-    this.form.addEventListener("input", event => this.#handleInput(event.target))
+    this.files = [...this.querySelectorAll("data-file")]
+    this.form.addEventListener("input", event => event.target.name && this.#handleInput(event.target))
+    this.form.addEventListener("choose", () => this.#handleChange())
     this.fields.hub_id?.addEventListener("change", () => this.#scheduleUpdate())
     this.form.addEventListener("submit", event => event.preventDefault())
     this.fields.start.addEventListener("click", () => this.#start())
-    // Otherwise, choosing the same file again after editing it would do nothing.
-    for (const upload of this.querySelectorAll("[type=file]")) upload.onclick = () => (upload.value = "")
-    this.#disableUnused()
-    if (!this.fields.training_file.value) return
-    this.#clonedColumns = JSON.parse(this.dataset.columns)
-    await this.#changeFile(this.fields.training_file)
-    this.#showClonedRoles()
-    if (this.fields.format) this.fields.format.value = this.dataset.format
-    this.#scheduleUpdate()
+    this.fields.clear.addEventListener("click", () => this.#reset())
+    this.#draftKey = `raylm.draft:${location.pathname}${location.hash}`
+    this.#restoreDraft()
   }
 
   disconnectedCallback() {
@@ -63,77 +59,77 @@ class NewRunForm extends HTMLElement {
     return JSON.stringify([this.#buildRequest(), gpu_memory_gib.value, isRateAuto], withoutUnplanned)
   }
 
-  async #handleInput(control) {
-    const {training_file, validation_file, model, hub_id, recipe} = this.fields
-    if (control === hub_id) return  // until it's complete, because each check downloads a model's tokenizer
-    const field = control.type === "file" ? this.fields[control.dataset.for] : control
-    if (field === model) recipe.value = model.selectedOptions[0].dataset.recipe
-    if (field === training_file || "column" in field.dataset) this.#clonedColumns = null
-    if (field === training_file || field === validation_file) await this.#changeFile(field, control.files?.[0])
+  #restoreDraft() {
+    const {entries = {}, files = []} = JSON.parse(sessionStorage.getItem(this.#draftKey)) ?? {}
+    this.#entries = entries
+    for (const [name, value] of Object.entries(entries)) {
+      const control = this.fields[name]
+      const isOffered = !control?.options || [...control.options].some(option => option.value === value)
+      if (control && isOffered) control[control.type === "checkbox" ? "checked" : "value"] = value
+    }
+    customElements.upgrade(this)
+    this.files.forEach((file, index) => file.prepare(files[index]))
+    for (const file of this.files) file.load()
+  }
+
+  #saveDraft() {
+    const draft = {entries: this.#entries, files: this.files.map(file => file.choices)}
+    sessionStorage.setItem(this.#draftKey, JSON.stringify(draft))
+  }
+
+  #reset() {
+    sessionStorage.removeItem(this.#draftKey)
+    location.reload()
+  }
+
+  #handleInput(control) {
+    this.#entries[control.name] = control.type === "checkbox" ? control.checked : control.value
+    // The Hub ID waits until it's complete, because each check downloads a model's tokenizer.
+    if (control === this.fields.hub_id) this.#saveDraft()
+    else this.#handleChange()
+  }
+
+  #handleChange() {
+    const {model, recipe, method} = this.fields
+    const [training, validation] = this.files
+    const isOpen = control => !("clone" in this.dataset || control.name in this.#entries)
+    if (isOpen(recipe)) recipe.value = model.selectedOptions[0].dataset.recipe
+    if (isOpen(method)) method.value = training.objective ?? method.value
+    validation.follow(training.layout)
+    this.#saveDraft()
     this.#disableUnused()
     this.#scheduleUpdate()
   }
 
   // Disabled inputs are hidden and left out of the request.
   #disableUnused() {
-    const {model, hub_id, lora_rank, recipe, beta, method, eval_ratio, validation_file} = this.fields
+    const {model, hub_id, lora_rank, recipe, beta, method, eval_ratio} = this.fields
     if (hub_id) hub_id.disabled = model.value !== ""
     lora_rank.disabled = !("lora" in recipe.selectedOptions[0].dataset)
     beta.disabled = method.value !== "dpo"
-    eval_ratio.disabled = validation_file.value !== ""
+    eval_ratio.disabled = this.files[1].choices.file !== ""
   }
 
   #scheduleUpdate() {
-    const {training_file, validation_file} = this.fields
+    const [training, validation] = this.files
     const signal = this.#cancelUpdate()
     this.#part("start").replaceChildren()
-    if (!this.isConnected || !training_file.value || training_file.disabled || validation_file.disabled) return
+    if (!this.isConnected) return
+    const noFile = training.choices.file ? "" : "Choose a file to preview what the model will see."
+    const missingStep = training.missingStep || noFile || validation.missingStep
+    if (missingStep) return this.#waitFor(missingStep)
     if (this.#readPlannedSettings() !== this.#plannedSettings || this.#part("plan").querySelector(".error")) this.#cancelPlan()
     this.#part("preview").ariaBusy = true
     this.#part("plan").ariaBusy = !this.#plannedSettings
     this.#timer = setTimeout(() => this.#showPreviewAndPlan(signal), NewRunForm.#DELAY_MS)
   }
 
-  // Uploads the file chosen next to a menu, if there is one, and shows the first rows of a training file.
-  async #changeFile(select, file) {
-    const {training_file, method, start} = this.fields
-    const upload = this.querySelector(`[data-for=${select.name}]`)
-    const part = this.#part(select.name)
-    this.#cancelUpdate()
+  #waitFor(step) {
     this.#cancelPlan()
-    for (const name of ["preview", "plan"]) this.#part(name).replaceChildren()
-    for (const control of [start, upload, select]) control.disabled = true
-    try {
-      if (file) await this.#upload(file, select)
-      part.replaceChildren()
-      if (select === training_file && select.value) await showFragment(part, `views/new/rows?file=${select.value}`)
-      if (!this.#clonedColumns) method.value = part.querySelector("[data-objective]")?.dataset.objective ?? method.value
-    } catch (error) {
-      showError(part, error)
-    }
-    if (!file || !select.value) upload.value = ""  // it keeps showing the name of a file that's in use
-    for (const control of [upload, select]) control.disabled = false
-  }
-
-  async #upload(file, select) {
-    const {training_file, validation_file} = this.fields
-    select.value = ""
-    this.#showNote(select.name, `Uploading ${file.name}…`)
-    const body = new FormData()
-    body.append("purpose", "fine-tune")
-    body.append("file", file)
-    const {id, filename} = await (await call("v1/files", {method: "POST", body})).json()
-    for (const menu of [training_file, validation_file]) menu.add(new Option(filename, id), 1)
-    select.value = id
-  }
-
-  #showClonedRoles() {
-    const roles = Object.entries(this.#clonedColumns)
-    if (!roles.length) return
-    for (const select of this.querySelectorAll("select[data-column]")) {
-      const [role] = roles.find(([, names]) => [names].flat().includes(select.dataset.column)) ?? [""]
-      if ([...select.options].some(option => option.value === role)) select.value = role
-    }
+    this.fields.start.disabled = true
+    this.#part("preview").ariaBusy = this.#part("plan").ariaBusy = false
+    this.#showNote("preview", step)
+    this.#showNote("plan", "Steps, time and memory appear once the data is ready.")
   }
 
   async #showPreviewAndPlan(signal) {
@@ -155,7 +151,7 @@ class NewRunForm extends HTMLElement {
     if (this.#plannedSettings) return
     this.#plannedSettings = settings
     this.#showNote("plan", "Estimating steps, time and memory. This can take a minute, but you don't have to wait.")
-    const memory = this.fields.gpu_memory_gib.value
+    const memory = encodeURIComponent(this.fields.gpu_memory_gib.value.trim())
     const path = memory ? `views/new/plan?gpu_memory_gib=${memory}` : "views/new/plan"
     await showFragment(plan, path, {json, signal: this.#planning.signal})
   }
@@ -166,7 +162,7 @@ class NewRunForm extends HTMLElement {
     this.fields.start.disabled = true
     try {
       const job = await (await call("v1/fine_tuning/jobs", {json: this.#buildRequest()})).json()
-      delete this.dataset.keep
+      sessionStorage.removeItem(this.#draftKey)
       location.hash = `#/run?${new URLSearchParams({name: job.run})}`
     } catch (error) {
       showError(this.#part("start"), error)
@@ -177,28 +173,24 @@ class NewRunForm extends HTMLElement {
   // Returns the body of `POST /v1/fine_tuning/jobs`. Empty controls are undefined, so JSON omits them.
   #buildRequest() {
     const read = (...names) => Object.fromEntries(names.map(name => {
-      const {value, type, disabled} = this.fields[name]
+      const {value, placeholder, dataset, disabled} = this.fields[name]
       if (value === "" || disabled) return [name, undefined]
-      return [name, type === "number" ? Number(value) : value]
+      if (!("number" in dataset)) return [name, value]
+      if (["", placeholder].includes(value.trim()) && !Number.isFinite(parseFloat(value))) return [name, undefined]
+      return [name, Number.isFinite(Number(value)) ? Number(value) : value]  // the server explains a mistyped number
     }))
     const type = this.fields.method.value
+    const [training, validation] = this.files
     return {
       model: this.fields.model.value || this.fields.hub_id.value.trim(),
-      ...read("training_file", "validation_file", "recipe", "optimizer", "strategy", "system", "suffix", "seed"),
+      ...read("recipe", "optimizer", "strategy", "system", "suffix", "seed"),
       ...read("learning_rate", "lora_rank", "eval_ratio", "max_seq_len", "max_steps", "num_workers"),
       method: {type, [type]: {hyperparameters: read("n_epochs", "batch_size", "beta")}},
-      format: this.fields.format?.value || undefined,
-      columns: this.#clonedColumns ?? this.#readColumns(),
+      skip_bad_rows: this.fields.skip_bad_rows.checked || undefined,
+      training_file: training.choices.file,
+      ...training.layout,
+      ...(validation.choices.file && {validation_file: validation.choices.file, validation_layout: validation.layout}),
     }
-  }
-
-  #readColumns() {
-    const chosen = [...this.querySelectorAll("select[data-column]")].filter(select => select.value)
-    const roles = Object.entries(Object.groupBy(chosen, select => select.value))
-    return Object.fromEntries(roles.map(([role, selects]) => {
-      const names = selects.map(select => select.dataset.column)
-      return [role, names.length > 1 || "listed" in selects[0].dataset ? names : names[0]]
-    }))
   }
 }
 

@@ -1,4 +1,4 @@
-"""The view `new`, and the parts that new_run.js loads into it. None of them writes to the runs folder."""
+"""The view `new`, and the parts that its scripts load into it. None of them writes to the runs folder."""
 
 import asyncio
 import logging
@@ -16,11 +16,11 @@ from raylm.cluster.discovery import ADDRESS_VARIABLE, LOCAL
 from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.config.ui import UiConfig
-from raylm.errors import RaylmError
+from raylm.errors import DataError, RaylmError
 from raylm.evaluation.comparison.statistics import MIN_ROWS
 from raylm.optim.registry import OPTIMIZERS
 from raylm.reports.pages.render import render
-from raylm.ui.fine_tuning.fields import LABELS, add_form_labels
+from raylm.ui.fine_tuning.fields import LABELS
 from raylm.ui.fine_tuning.jobs import FineTuneJob, choose_run_dir, find_job
 from raylm.ui.fine_tuning.recipes import (
     DEFAULT_RECIPE,
@@ -30,10 +30,11 @@ from raylm.ui.fine_tuning.recipes import (
     get_default_recipe,
     list_models,
 )
-from raylm.ui.fine_tuning.request import ColumnKey, JobRequest
-from raylm.ui.fine_tuning.settings import check_job
+from raylm.ui.fine_tuning.request import ENCODINGS, ColumnKey, FileLayout, JobRequest
+from raylm.ui.fine_tuning.settings import CheckedJob, check_job
 from raylm.ui.fine_tuning.uploads import SUFFIXES, UploadStore
-from raylm.ui.new_run.first_rows import read_upload_start
+from raylm.ui.new_run.advice import adapt_advice, advise_to_fit
+from raylm.ui.new_run.questions import inspect_upload
 from raylm.ui.process import read_error, read_output, read_tail, start_command
 from raylm.utils.formatting import format_gib, split_sentences
 
@@ -60,10 +61,10 @@ def create_router(config: UiConfig) -> APIRouter:
     @router.get("")
     def show_form(clone: str | None = None) -> str:
         job = find_job(config, clone) if clone else None
+        layouts = job.record.request.layouts if job else []
         return render(
             "ui/new_run/form.html.jinja",
             config=config,
-            uploads=store.read_all(),
             suffixes=SUFFIXES,
             models={model: get_default_recipe(model) for model in list_models(config)},
             recipes=RECIPES,
@@ -73,20 +74,28 @@ def create_router(config: UiConfig) -> APIRouter:
             lora_recipes=LORA_RECIPES,
             labels=LABELS,
             original=job.record.run_name if job else None,
+            layouts=[layout.model_dump(include=set(FileLayout.model_fields)) for layout in layouts],
             values=_read_form_values(job) if job else {"eval_ratio": _DEFAULT_EVAL_RATIO},
         )
 
+    @router.get("/uploads")
+    def list_uploads() -> str:
+        return render("ui/new_run/uploads.html.jinja", uploads=store.read_all())
+
     @router.get("/rows")
-    def show_first_rows(file: str) -> str:
-        path = store.locate(store.find(file))
-        start = read_upload_start(path)
-        return render("ui/new_run/rows.html.jinja", start=start, suffix=path.suffix, keys=get_args(ColumnKey))
+    def show_first_rows(file: str, sheet: str | None = None, encoding: str | None = None) -> str:
+        upload = store.find(file)
+        try:
+            view = inspect_upload(store.locate(upload), sheet=sheet, encoding=encoding)
+        except DataError as error:
+            raise DataError(store.replace_path(error.where, upload), error.problem, error.remedy) from None
+        return render("ui/new_run/rows.html.jinja", view=view, keys=get_args(ColumnKey), encodings=ENCODINGS)
 
     @router.post("/preview")
     def show_preview(request: JobRequest) -> str:
         from raylm.data.inspection.preview import join_spans
 
-        checked = check_job(config, request)
+        checked, must_skip = _check_or_skip(config, request)
         rows = []
         for row in checked.rows.preview:
             tokens = row.tokens[:_MAX_PREVIEW_TOKENS]
@@ -97,11 +106,13 @@ def create_router(config: UiConfig) -> APIRouter:
         return render(
             "ui/new_run/preview.html.jinja",
             checked=checked,
+            must_skip=must_skip,
             rows=rows,
             yaml=yaml,
             name=run_dir.name,
+            wanted_name=request.suffix,
             min_verdict_rows=MIN_ROWS,
-            add_form_labels=add_form_labels,
+            adapt_advice=adapt_advice,
             split_sentences=split_sentences,
         )
 
@@ -115,9 +126,19 @@ def create_router(config: UiConfig) -> APIRouter:
             plan = await _compute_plan(checked.format_yaml(run_dir), config.cluster_address, gpu_memory_gib, connection)
         if plan is None:
             return ""
-        return render("ui/new_run/plan.html.jinja", plan=plan, gib=format_gib)
+        return render("ui/new_run/plan.html.jinja", plan=plan, gib=format_gib, advise_to_fit=advise_to_fit)
 
     return router
+
+
+def _check_or_skip(config: UiConfig, request: JobRequest) -> tuple[CheckedJob, bool]:
+    """Returns the checked job, and whether it only passes with `skip_bad_rows`, which the request lacks."""
+    try:
+        return check_job(config, request), False
+    except DataError:
+        if request.skip_bad_rows:
+            raise
+    return check_job(config, request.model_copy(update={"skip_bad_rows": True})), True
 
 
 def _read_form_values(job: FineTuneJob) -> dict[str, JsonValue]:

@@ -8,6 +8,7 @@ from playwright.sync_api import Route, expect
 import raylm
 from tests.data.support import write_rows
 from tests.support.ports import free_port
+from tests.support.workbooks import build_workbook
 from tests.ui.api import make_chats, open_api
 from tests.ui.browser import open_page
 from tests.ui.folders import write_job
@@ -24,6 +25,7 @@ def test_a_clone_repeats_the_request_until_the_form_changes(tmp_path: Path) -> N
         "model": "org/base",
         "training_file": file_id,
         "columns": {"prompt": ["reply", "title"], "response": "body"},
+        "ignored_columns": [],
         "method": {"type": "dpo", "dpo": {"hyperparameters": {"n_epochs": 2, "batch_size": 4, "beta": 0.3}}},
         "recipe": "qlora",
         "optimizer": "lion",
@@ -43,11 +45,20 @@ def test_a_clone_repeats_the_request_until_the_form_changes(tmp_path: Path) -> N
     (tmp_path / "valid.csv").write_text(TABLE)
     with raylm.serve_ui(tmp_path, {"port": free_port()}) as ui, open_page() as page:
         page.route("**/plotly.min.js", lambda route: route.abort())  # slow to load, and there are no charts
+        page.route("**/preview", lambda route: route.continue_() if "../" in route.request.post_data else route.abort())
         page.goto(ui.login_url)
         page.get_by_role("link", name="mine").click()
         with page.expect_request("**/preview") as sent:
             page.get_by_role("link", name="Clone run").click()
         assert sent.value.post_data_json == request
+        page.locator("[name=model]").select_option("HuggingFaceTB/SmolLM2-135M-Instruct")
+        expect(page.get_by_label("Method")).to_have_value("qlora")
+        page.locator("[name=model]").select_option("")
+        page.get_by_label("Upload a CSV").set_input_files(tmp_path / "valid.csv")  # a new version
+        expect(page.get_by_label("Training file").first).not_to_have_value(file_id)
+        page.reload()
+        expect(page.get_by_label("Role of reply")).to_have_value("prompt")
+        expect(page.get_by_label("Objective")).to_have_value("dpo")
         page.get_by_label("Method").select_option("full")
         page.get_by_label("Role of title").select_option("system")
         with page.expect_request(lambda sent: "validation_file" in (sent.post_data or "")) as sent:
@@ -60,7 +71,8 @@ def test_a_clone_repeats_the_request_until_the_form_changes(tmp_path: Path) -> N
         assert page.get_by_label("Hub ID").is_hidden()
     assert request.keys() - changed.keys() == {"lora_rank", "eval_ratio"}
     assert changed["columns"] == {"system": "title", "response": "body", "prompt": "reply"}
-    assert changed["training_file"] == file_id != changed["validation_file"]
+    assert len({changed["training_file"], file_id, changed["validation_file"]}) == 3
+    assert changed["validation_layout"]["columns"] == changed["columns"]
 
 
 def test_the_form_plans_again_only_when_it_matters_and_outlives_its_view(tmp_path: Path, tiny_model_dir: Path) -> None:
@@ -74,7 +86,6 @@ def test_the_form_plans_again_only_when_it_matters_and_outlives_its_view(tmp_pat
         page.get_by_label("Learning rate").fill("0.001")
         with page.expect_request("**/plan"):
             page.get_by_label("Upload a CSV").set_input_files(tmp_path / "chats.jsonl")
-        assert page.get_by_label("Upload a CSV").input_value().endswith("chats.jsonl")
 
         page.get_by_label("Run name").fill("mine")
         page.get_by_label("Learning rate").fill("0.003")
@@ -92,6 +103,58 @@ def test_the_form_plans_again_only_when_it_matters_and_outlives_its_view(tmp_pat
         with page.expect_request("**/plan") as again:
             page.go_back()
         assert again.value.post_data_json == sent.value.post_data_json
+
+
+def test_the_form_follows_its_own_advice_and_loses_nothing(tmp_path: Path, tiny_model_dir: Path) -> None:
+    table = "Issue,Fix,system\n" + "Café closed?,Yes.,SAP\n" * 9 + "One,too,many,cells\n"
+    (tmp_path / "excel.txt").write_text(table.replace(",", "\t"), encoding="cp1252")
+    (tmp_path / "photo.csv").write_bytes(b"\x89PNG\r\n\x1a\n\0\0\0\rIHDR")
+    sheets = {name: [["Frage", "Antwort"], ["Open?", "No."]] for name in ("Old", "New")}
+    (tmp_path / "valid.xlsx").write_bytes(build_workbook(sheets))
+    with raylm.serve_ui(tmp_path, {"port": free_port(), "models": [str(tiny_model_dir)]}) as ui, open_page() as page:
+        page.route("**/plotly.min.js", lambda route: route.abort())
+        page.route("**/views/new/plan", lambda route: route.abort())
+        page.goto(ui.login_url)
+        page.get_by_role("link", name="New run").click()
+        start = page.get_by_role("button", name="Start")
+        page.get_by_label("Upload a CSV").set_input_files(tmp_path / "excel.txt")
+        page.get_by_label("Read the text as").select_option("table")
+        page.get_by_label("Read the text as").wait_for(state="detached")
+        page.get_by_label("Encoding").select_option("cp1252")
+        page.get_by_text("Under Data, choose the role").wait_for()
+        page.get_by_label("Role of Issue").select_option("prompt")
+        page.get_by_label("Role of Fix").select_option("response")
+        page.get_by_text("row 11: has 4 values").wait_for()
+        expect(start).to_be_disabled()
+        page.get_by_label("Skip rows").check()
+
+        page.get_by_label("Upload a validation set").set_input_files(tmp_path / "valid.xlsx")
+        page.get_by_label("Sheet").select_option("New")
+        page.get_by_label("Role of Frage").select_option("prompt")
+        page.get_by_label("Role of Antwort").select_option("response")
+        page.get_by_label("Upload a CSV").set_input_files(tmp_path / "photo.csv")
+        page.get_by_text("photo.csv: isn't a text file").wait_for()
+        expect(page.get_by_label("Role of Fix")).to_have_value("response")
+        assert not list(tmp_path.glob(".raylm-ui/files/*/photo.csv"))
+
+        page.get_by_label("Run name").fill("客服")
+        page.get_by_label("Learning rate").fill("2e-")
+        page.reload()
+        page.get_by_text("Learning rate: Input should be a valid number").wait_for()
+        expect(start).to_be_disabled()
+        page.get_by_label("Learning rate").fill("2e-4")
+        for text in ("客服", "encoding: cp1252", "sheet: New", "prompt: Frage", "on_bad_row: quarantine"):
+            expect(page.locator(".yaml")).to_contain_text(text, timeout=60_000)
+        expect(page.locator(".tokens").first).to_contain_text("Café closed?")
+        expect(page.locator(".tokens").first).not_to_contain_text("SAP")
+        expect(start).to_be_enabled()
+        page.get_by_text("Can't reach the server").wait_for()  # the plan
+
+        page.on("dialog", lambda dialog: dialog.accept())
+        page.get_by_role("button", name="Delete").last.click()
+        expect(page.get_by_role("option", name="valid.xlsx")).to_have_count(0)
+        page.get_by_role("button", name="Reset form").click()
+        expect(page.get_by_label("Run name")).to_have_value("")
 
 
 def test_a_hub_id_typed_during_a_preview_gets_its_own_plan(tmp_path: Path) -> None:

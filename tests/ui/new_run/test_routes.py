@@ -2,6 +2,7 @@
 
 import asyncio
 import html
+import json
 import re
 from collections.abc import Iterator
 from pathlib import Path
@@ -14,8 +15,11 @@ from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.config.ui import UiConfig
 from raylm.ui.fine_tuning.jobs import find_job
+from raylm.ui.fine_tuning.request import JobRequest
+from raylm.ui.new_run.advice import adapt_advice
 from raylm.ui.new_run.routes import _compute_plan
 from tests.reports.pages.parsing import NASTY, Page
+from tests.support.workbooks import build_workbook
 from tests.ui.api import Api, connect, make_chats, make_pairs, occupy_machine, open_api
 from tests.ui.folders import write_job
 
@@ -35,18 +39,33 @@ def find_yaml(preview: str) -> str:
     return html.unescape(re.findall(r'<pre class="yaml">(.*?)</pre>', preview, re.DOTALL)[0])
 
 
+def upload(api: Api, name: str, content: bytes) -> str:
+    return api.client.files.create(file=(name, content), purpose="fine-tune").id
+
+
+def post_preview(api: Api, file_id: str, **fields: object) -> str:
+    """Returns the preview's HTML, or its error message."""
+    request = {"model": api.config.models[0], "training_file": file_id, **fields}
+    response = api.http.post("/views/new/preview", json=request)
+    return response.text if response.is_success else response.json()["error"]["message"]
+
+
+def find_roles(rows: str) -> list[str]:
+    return re.findall(r'data-detected="(\w+)', rows)
+
+
 def test_columns_and_objective_are_detected(api: Api) -> None:
     file_id = api.upload(TICKETS, "<i>tickets.csv")
-    form = api.http.get("/views/new").text
+    form = api.http.get("/views/new/uploads").text
     assert file_id in form
     assert "<i>" not in form
     rows = api.http.get(f"/views/new/rows?file={file_id}").text
-    assert re.findall(r"<option selected>(\w+)", rows) == ["prompt", "response"]
+    assert find_roles(rows) == ["prompt", "response"]
     assert "&lt;b&gt;order" in rows
     assert "<b>" not in rows
     pairs = api.http.get(f"/views/new/rows?file={api.upload(make_pairs(2))}").text
     assert 'data-objective="dpo"' in pairs
-    assert "selected" not in pairs
+    assert set(find_roles(pairs)) == {"automatic"}
 
 
 @pytest.mark.parametrize(
@@ -56,15 +75,14 @@ def test_columns_and_objective_are_detected(api: Api) -> None:
 def test_a_table_shows_the_roles_of_its_columns(api: Api, header: str, roles: list[str]) -> None:
     file_id = api.upload(f"{header},,\nI lost my key.,Repair,,\n,,,\n", "a.csv")
     rows = api.http.get(f"/views/new/rows?file={file_id}").text
-    assert re.findall(r"<option selected>(\w+)", rows) == roles
-    assert "automatic" not in rows
+    assert find_roles(rows) == roles
 
 
 def test_the_user_chooses_the_roles_in_an_unclear_file(api: Api) -> None:
     file_id = api.upload([{"question": "Which one floats?", "choices": ["lead", "cork"], "answer": "cork"}])
     rows = api.http.get(f"/views/new/rows?file={file_id}").text
     assert "Choose the role" in rows
-    assert "selected" not in rows
+    assert not find_roles(rows)
     assert [menu["data-column"] for menu in Page(rows).find("select") if "data-listed" in menu] == ["choices"]
 
 
@@ -73,16 +91,16 @@ def test_the_user_chooses_the_roles_in_an_unclear_file(api: Api) -> None:
     [
         ("text,category\nI lost my key.,Repair\n", "prompt for “text” and response for “category”"),
         ("ticket,x,y\n17,Where is it?,On its way.\n", "prompt for “x” and response for “y”"),
-        ("prompt,response\na\n", "Only the command line can set on_bad_row"),
+        ("prompt,response,Image\nWhat is it?,A lamp.,a.jpg\n", "choose “not used” for the image column"),
     ],
 )
 def test_advice_says_what_the_form_can_set(api: Api, table: str, advice: str) -> None:
     request = {"model": api.config.models[0], "training_file": api.upload(table, "a.csv")}
     error = api.http.post("/views/new/preview", json=request).json()["error"]["message"]
-    assert "a.csv: row 2" in error
+    assert error.startswith("a.csv: ")
     assert advice in error
     assert "`" not in error
-    assert "columns.prompt" not in error
+    assert not re.search("columns[.]|command line|no format", error)
     assert str(api.folder) not in error
 
 
@@ -90,16 +108,86 @@ def test_the_preview_explains_each_kind_of_skipped_row(api: Api) -> None:
     table = "prompt,response\n" + "Hi,Hello\n" * 100 + "Hi,\n" * 2 + "Hi " * 300 + ",Hello\n"
     request = {"model": api.config.models[0], "training_file": api.upload(table, "a.csv"), "max_seq_len": 128}
     preview = api.http.post("/views/new/preview", json=request).text
-    assert "Skipped 2 rows, such as row 102, which has no text" in preview
-    assert re.search(r"Skipped row 104, which has .* tokens.*Max sequence length", preview)
+    assert "row 102, row 103: has no text" in preview
+    assert re.search(r"row 104: has .* tokens.*Max sequence length", preview)
+    assert "truncation" not in preview
 
 
 @pytest.mark.parametrize(("name", "is_text"), [("a.txt", True), ("a.csv", False)])
 def test_only_a_text_file_can_be_read_by_line(api: Api, name: str, is_text: bool) -> None:
     file_id = api.upload("text\nOne joke.\nAnother joke.\n", name)
-    assert ('name="format"' in api.http.get(f"/views/new/rows?file={file_id}").text) == is_text
+    assert ('data-choice="format"' in api.http.get(f"/views/new/rows?file={file_id}").text) == is_text
     request = {"model": api.config.models[0], "training_file": file_id, "format": "lines"}
     assert ("format: lines" in find_yaml(api.http.post("/views/new/preview", json=request).text)) == is_text
+
+
+def test_any_column_can_be_left_out(api: Api) -> None:
+    cells = {"Image": "a.jpg", "image": "b.jpg", "Our photo": "c.png", "messages": "3", "images": "2"}
+    cells |= dict.fromkeys(("system", "System", "tools", "label", "prompt", "chosen", "rejected", "a.b", "$X"), "SAP")
+    file_id = api.upload(f"Issue,Fix,{','.join(cells)}\nIt is slow.,Restart it.,{','.join(cells.values())}\n", "a.csv")
+    preview = post_preview(api, file_id, columns={"prompt": "Issue", "response": "Fix"}, ignored_columns=list(cells))
+    assert "<mark>Restart it." in preview
+    assert "SAP" not in preview
+    chats = api.upload([{**chat, "tools": "saw", "system": "SAP"} for chat in make_chats(2)])
+    preview = post_preview(api, chats, ignored_columns=["tools", "system"])
+    assert "<mark>1" in preview
+    assert "SAP" not in preview
+
+
+def test_broken_rows_are_listed_and_can_be_skipped(api: Api) -> None:
+    file_id = api.upload("prompt,response\n" + "Hi,Hello\n" + "Hi,Hello,you\n" * 2 + ",Hello\nHi,\n", "a.csv")
+    valid = {"validation_file": api.upload('{"q": "Hi", "a": "Yo"}\n{"q\n')}
+    valid |= {"validation_layout": {"columns": {"prompt": "q", "response": "a"}}}
+    preview = post_preview(api, file_id, **valid)
+    assert "5 rows can't be used" in preview
+    for listed in ("row 3, row 4: has 3", "row 5: has no text in the column prompt", "validation file, line 2: "):
+        assert listed in preview
+    assert 'class="yaml"' not in preview
+    assert "on_bad_row: quarantine" in find_yaml(post_preview(api, file_id, **valid, skip_bad_rows=True))
+
+
+def test_a_job_reads_the_chosen_sheet_but_no_hidden_one(api: Api) -> None:
+    sheets = {name: [["prompt", "response"], ["Which?", name]] for name in ("Old", "New", "Hidden")}
+    file_id = upload(api, "a.xlsx", build_workbook(sheets, hidden="Hidden"))
+    assert "<mark>New" in post_preview(api, file_id, sheet="New")
+    for fields in ({}, {"sheet": "Hidden"}):
+        assert "Set sheet to one of 'Old', 'New'." in post_preview(api, file_id, **fields)
+
+
+@pytest.mark.parametrize(
+    ("name", "content", "problem"),
+    [
+        ("a.csv", b"\x89PNG\r\n\x1a\n\0\0\0\rIHDR", "isn't a text file"),
+        ("a.txt", b"\x89PNG\r\n\x1a\n\0\0\0\rIHDR", "isn't a text file"),
+        ("a.csv", b"PK\x03\x04\0\xff", "Rename it to end with .xlsx"),
+        ("a.csv", b"<!DOCTYPE html>\n<p>Sign in</p>", "is a web page"),
+        ("a.csv", b"prompt,response\n", "has no rows. Add examples"),
+        ("a.csv", b'prompt,response\na,b\n"c,d\ne,f\n', "line 3: a quote opens"),
+    ],
+)
+def test_an_unusable_file_is_explained(api: Api, name: str, content: bytes, problem: str) -> None:
+    message = api.http.get(f"/views/new/rows?file={upload(api, name, content)}").json()["error"]["message"]
+    assert message.startswith(f"{name}: ")
+    assert problem in message
+
+
+@pytest.mark.parametrize(
+    ("advice", "adapted"),
+    [
+        ("Remove it, or set allow_special_tokens=true.", " Remove it."),
+        ("Set objective=kto, or use other data.", " Use other data."),
+        ("Set objective=dpo or orpo, or use other data.", " Set objective=dpo, or use other data. In the form,"),
+        ("To shorten them, set truncation=keep_end or keep_start. Try again.", " Try again."),
+        ("Use a longer model, or extend it with model.rope.", " Use a longer model."),
+    ],
+)
+def test_advice_for_the_command_line_is_left_out(advice: str, adapted: str) -> None:
+    assert adapt_advice(f"It fails. {advice}").startswith(f"It fails.{adapted}")
+
+
+def test_run_names_keep_any_script() -> None:
+    names = {"客服": "客服", "Größe v1.5": "Größe-v1.5", "हिन्दी": "हिन्दी", "../a.gguf": "a-gguf", "..": ""}
+    assert {name: JobRequest(model="m", training_file="f", suffix=name).safe_suffix for name in names} == names
 
 
 def test_an_invalid_number_is_named_by_its_label(api: Api) -> None:
@@ -115,7 +203,8 @@ def test_a_clone_keeps_api_values_and_says_what_is_gone(api: Api) -> None:
     values = {control["name"]: control["value"] for control in page.find("input") if control.get("value")}
     assert values == {"learning_rate": "6e-05", "beta": "0.3", "eval_ratio": "0.1"}
     assert [option["value"] for option in page.find("option") if "selected" in option] == ["org/base", "lora", "dpo"]
-    for text in (NASTY, "training file was deleted", "validation file was deleted", "no longer available"):
+    assert [json.loads(file["data-choices"])["columns"] for file in page.find("data-file")] == [{"prompt": NASTY}] * 2
+    for text in (NASTY, "no longer available"):
         assert text in page.text
     assert not page.find("img")
     assert "Hub ID" not in page.text
