@@ -46,7 +46,9 @@ def adapt_advice(message: str) -> str:
         message = re.sub(pattern, wording, message)
     problem, *sentences = _SENTENCE_END.split(message)
     remedy = " ".join(filter(None, map(_keep_possible_advice, sentences)))
-    return f"{problem} {add_form_labels(remedy)}".rstrip()
+    if needs_command_line(problem):  # its labels would point there
+        return f"{problem} {add_form_labels(remedy)}".rstrip()
+    return add_form_labels(f"{problem} {remedy}".rstrip())
 
 
 def advise_to_fit(overrides: str) -> str:
