@@ -38,6 +38,12 @@ DATED = "{{ strftime_now('%Y') }}{{ mood }}"
 CASES = {
     "joined columns": ("a.csv", SHOP, JOINED, "user\nKettle\n\nwho?"),
     "unknown names": ("a.csv", "en,fr\nwho?,qui\n", ["columns={prompt: en, response: fr}"], "user\nwho?"),
+    "left out": (
+        "a.csv",
+        "id,en,fr,system,Image\n7,who?,qui,SAP,a.jpg\n",
+        ["columns={prompt: en, response: fr, id: [], system: [], Image: []}"],
+        "user\nwho?",
+    ),
     "pipes": ("a.csv", "question|answer\nwho, me?|yes, you\n", [], "user\nwho, me?<"),
     "labels": ("a.csv", REVIEW, [], "user\nThe film"),
     "system": ("a.csv", SHOP, [*JOINED, "system=Be short."], "system\nBe short."),

@@ -39,11 +39,13 @@ class FirstRows:
 
     Attributes:
         is_automatic: Whether each row's format is detected from its keys, so the columns don't need roles.
+        merged_row: The number of a CSV row in which a stray quote seems to have swallowed other rows.
     """
 
     columns: list[UploadColumn]
     is_automatic: bool
     has_pairs: bool
+    merged_row: int | None
 
 
 def read_upload_start(path: Path, layout: FileLayout) -> FirstRows:
@@ -79,7 +81,20 @@ def read_upload_start(path: Path, layout: FileLayout) -> FirstRows:
         cells = [_format_cell(row.get(name, "")) for row in rows[:_NUM_SHOWN_ROWS]]
         key = roles.get(name, "") if roles else "automatic"
         columns.append(UploadColumn(name, key, survey.must_be_listed(name), cells))
-    return FirstRows(columns, is_automatic=not roles, has_pairs=survey.has_pairs)
+    suspects = (
+        raw.line for raw in raw_rows if raw.text and path.suffix == ".csv" and _holds_rows(json.loads(raw.text))
+    )
+    return FirstRows(columns, is_automatic=not roles, has_pairs=survey.has_pairs, merged_row=next(suspects, None))
+
+
+def _holds_rows(row: dict[str, str]) -> bool:
+    """Whether a cell has several lines that each look like a row. That is valid CSV, so it only deserves a warning."""
+    for cell in row.values():
+        lines = cell.splitlines()[1:-1]
+        for separator in ",;":
+            if len(lines) > 1 and len(row) > 1 and all(line.count(separator) == len(row) - 1 for line in lines):
+                return True
+    return False
 
 
 def _format_cell(value: JsonValue) -> str:

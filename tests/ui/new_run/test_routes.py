@@ -146,6 +146,11 @@ def test_broken_rows_are_listed_and_can_be_skipped(api: Api) -> None:
     assert "on_bad_row: quarantine" in find_yaml(post_preview(api, file_id, **valid, skip_bad_rows=True))
 
 
+def test_rows_that_a_stray_quote_merges_get_a_warning(api: Api) -> None:
+    file_id = api.upload('prompt,response\na,b\n"c,d\ne,f\ng,h\nIs it 12",Yes\n', "a.csv")
+    assert "Row 3 has a cell" in api.http.get(f"/views/new/rows?file={file_id}").text
+
+
 def test_a_job_reads_the_chosen_sheet_but_no_hidden_one(api: Api) -> None:
     sheets = {name: [["prompt", "response"], ["Which?", name]] for name in ("Old", "New", "Hidden")}
     file_id = upload(api, "a.xlsx", build_workbook(sheets, hidden="Hidden"))
