@@ -8,7 +8,7 @@ from typing import get_args
 from pydantic import JsonValue
 
 from raylm.errors import DataError
-from raylm.ui.fine_tuning.request import ColumnKey, FileLayout
+from raylm.ui.fine_tuning.request import ColumnKey
 
 _NUM_SHOWN_ROWS = 4
 _MAX_CELL_CHARS = 300
@@ -48,8 +48,8 @@ class FirstRows:
     merged_row: int | None
 
 
-def read_upload_start(path: Path, layout: FileLayout) -> FirstRows:
-    """Returns a file's columns, read with the layout's sheet and encoding.
+def read_upload_start(path: Path, *, sheet: str | None = None, encoding: str | None = None) -> FirstRows:
+    """Returns a file's columns.
 
     Raises:
         DataError: No row can be read, or the file has too many columns or one message per row.
@@ -58,7 +58,7 @@ def read_upload_start(path: Path, layout: FileLayout) -> FirstRows:
     from raylm.data.files.readers import ReadOptions, format_position
     from raylm.ui.new_run.column_survey import ColumnSurvey
 
-    file = SourceFile(str(path), options=ReadOptions(sheet=layout.sheet, encoding=layout.encoding))
+    file = SourceFile(str(path), options=ReadOptions(sheet=sheet, encoding=encoding))
     raw_rows = read_first_raw_rows(file, NUM_CHECKED_ROWS)
     if not raw_rows:
         raise DataError(str(path), "has no rows.", "Add examples, below the column names if it's a table.")

@@ -65,7 +65,7 @@ def inspect_upload(path: Path, *, sheet: str | None = None, encoding: str | None
     if is_text or (view.sheets and not layout.sheet):
         return view
     try:
-        return replace(view, start=read_upload_start(path, layout))
+        return replace(view, start=read_upload_start(path, sheet=layout.sheet, encoding=layout.encoding))
     except DataError as error:
         if not (view.sheets or needs_encoding):
             raise

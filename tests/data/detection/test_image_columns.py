@@ -32,7 +32,6 @@ from raylm.data.tokenization.source import TokenizerSource
 from raylm.errors import DataError
 from raylm.evaluation.questions.jobs import read_dataset_jobs
 from raylm.training.resume.pins import HubPins
-from raylm.ui.fine_tuning.request import FileLayout
 from raylm.ui.new_run.first_rows import read_upload_start
 from tests.data.support import open_train
 
@@ -199,7 +198,7 @@ def test_evaluation_uploads_and_objects_find_the_images(vision_model_dir: Path, 
     write("a.csv", row)
     (job,) = read_dataset_jobs(EvaluateConfig(model=str(vision_model_dir), data="a.csv"), model=str(vision_model_dir))
     assert job.files[0].columns == {"images": ("photo",)}
-    assert read_upload_start(tmp_path / "a.csv", FileLayout()).is_automatic
+    assert read_upload_start(tmp_path / "a.csv").is_automatic
     (line,) = encode_object([row], {}, str(tmp_path))
     assert json.loads(line) == {**row, "photo": str(tmp_path / PATH)}
 

@@ -7,7 +7,6 @@ import openai
 import pytest
 
 from raylm.errors import DataError
-from raylm.ui.fine_tuning.request import FileLayout
 from raylm.ui.fine_tuning.uploads import UploadStore
 from raylm.ui.new_run.first_rows import read_upload_start
 from tests.support.workbooks import build_workbook
@@ -42,7 +41,7 @@ def test_the_name_of_a_file_is_never_a_path_a_pattern_or_a_variable(tmp_path: Pa
 def test_a_workbook_is_accepted_unless_it_unpacks_past_the_limit(tmp_path: Path) -> None:
     store = UploadStore(tmp_path)
     content = build_workbook({"FAQ": [["question", "answer"], ["Why? " * 5000, 7]]})
-    start = read_upload_start(store.locate(store.add("a.xlsx", io.BytesIO(content), max_mib=1)), FileLayout())
+    start = read_upload_start(store.locate(store.add("a.xlsx", io.BytesIO(content), max_mib=1)))
     assert [column.key for column in start.columns] == ["prompt", "response"]
     for refused in (content, b"a,b"):
         with pytest.raises(DataError):
