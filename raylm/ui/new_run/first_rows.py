@@ -22,7 +22,7 @@ class UploadColumn:
     """A column of an upload.
 
     Attributes:
-        key: Its detected key in `columns`, or "".
+        key: Its detected key in `columns`, "" if it's unused, or `automatic` if each row's format decides.
         is_listed: Whether `columns` must name it in a list, which allows missing values and converts numbers to text.
         cells: Its values in the first rows, shortened.
     """
@@ -39,27 +39,37 @@ class FirstRows:
 
     Attributes:
         is_automatic: Whether each row's format is detected from its keys, so the columns don't need roles.
+        merged_row: The number of a CSV row in which a stray quote seems to have swallowed other rows.
     """
 
     columns: list[UploadColumn]
     is_automatic: bool
     has_pairs: bool
+    merged_row: int | None
 
 
-def read_upload_start(path: Path) -> FirstRows:
-    """Returns the columns of a file. It has none if no row can be read; the check of the job reports why.
+def read_upload_start(path: Path, *, sheet: str | None = None, encoding: str | None = None) -> FirstRows:
+    """Returns a file's columns.
 
     Raises:
-        DataError: The file has too many columns, or one message per row.
+        DataError: No row can be read, or the file has too many columns or one message per row.
     """
     from raylm.data.detection.resolve import NUM_CHECKED_ROWS, SourceFile, load_objects, read_first_raw_rows
+    from raylm.data.files.readers import ReadOptions, format_position
     from raylm.ui.new_run.column_survey import ColumnSurvey
 
-    rows = load_objects(read_first_raw_rows(SourceFile(str(path)), NUM_CHECKED_ROWS))
-    survey = ColumnSurvey(path, rows)
+    file = SourceFile(str(path), options=ReadOptions(sheet=sheet, encoding=encoding))
+    raw_rows = read_first_raw_rows(file, NUM_CHECKED_ROWS)
+    if not raw_rows:
+        raise DataError(str(path), "has no rows.", "Add examples, below the column names if it's a table.")
+    rows = load_objects(raw_rows)
+    if raw_rows[-1].index < 0 or not rows:
+        bad = raw_rows[-1] if raw_rows[-1].index < 0 else raw_rows[0]
+        raise DataError(format_position(file.path, bad.index, bad.line), bad.problem or "isn't a JSON object.")
+    survey = ColumnSurvey(file, rows)
     if len(survey.names) > _MAX_COLUMNS:
         problem = f"has {len(survey.names):,} columns, but the web UI can only show {_MAX_COLUMNS}."
-        raise DataError(path.name, problem, "Remove the columns you don't need and upload it again.")
+        raise DataError(str(path), problem, "Remove the columns you don't need and upload it again.")
     keys = survey.find_keys()
     roles = {}
     if not survey.has_format:
@@ -69,8 +79,22 @@ def read_upload_start(path: Path) -> FirstRows:
     columns = []
     for name in survey.names:
         cells = [_format_cell(row.get(name, "")) for row in rows[:_NUM_SHOWN_ROWS]]
-        columns.append(UploadColumn(name, roles.get(name, ""), survey.must_be_listed(name), cells))
-    return FirstRows(columns, is_automatic=not roles, has_pairs=survey.has_pairs)
+        key = roles.get(name, "") if roles else "automatic"
+        columns.append(UploadColumn(name, key, survey.must_be_listed(name), cells))
+    suspects = (
+        raw.line for raw in raw_rows if raw.text and path.suffix == ".csv" and _holds_rows(json.loads(raw.text))
+    )
+    return FirstRows(columns, is_automatic=not roles, has_pairs=survey.has_pairs, merged_row=next(suspects, None))
+
+
+def _holds_rows(row: dict[str, str]) -> bool:
+    """Whether a cell has several lines that each look like a row. That is valid CSV, so it only deserves a warning."""
+    for cell in row.values():
+        lines = cell.splitlines()[1:-1]
+        for separator in ",;":
+            if len(lines) > 1 and len(row) > 1 and all(line.count(separator) == len(row) - 1 for line in lines):
+                return True
+    return False
 
 
 def _format_cell(value: JsonValue) -> str:
