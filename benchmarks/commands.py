@@ -12,8 +12,8 @@ some cases: `evaluate` also computes both models' losses, `stats` finds loss mas
 the first rows, and `export` and `merge` check the files that they write. `runs` lists 500 runs of 2,000 steps.
 
 vLLM's default `block_size` on a CPU is longer than the shared system prompt, which lists ten intents in 99 tokens, so
-it doesn't cache that prompt. Its users can set the same size as raylm does. They can also run its engine in one process,
-as raylm does, with `VLLM_ENABLE_V1_MULTIPROCESSING=0`.
+it doesn't cache that prompt. Its users can set the same size as raylm does. They can also run its engine in one
+process, as raylm does, with `VLLM_ENABLE_V1_MULTIPROCESSING=0`.
 
 "Same answers" is the lowest share of completions, verdicts, scores, rows or sampled weights that a side has in common
 with the plain tool. The last line of stdout is one JSON object.

@@ -49,6 +49,8 @@ def main(args: argparse.Namespace) -> None:
         elif production.path == run.export_dir:  # the job was retried
             print(f"{production.path} is already serving.")
             return
+        elif (previous := servers["raylm"].previous.get(NAME)) and previous.path == run.export_dir:
+            sys.exit(f"Not deployed: {previous.path} has served before, and was rolled back or replaced.")
 
         comparison = raylm.evaluate(run, use_gpu=args.use_gpu, output=os.path.join(args.output, "evals"))
         print(comparison)

@@ -40,6 +40,7 @@ from raylm.inference.batches import (
     run_stage,
     split_into_batches,
 )
+from raylm.inference.dataframes import DataFrameReader, defer_dataframe
 from raylm.inference.fingerprint import fingerprint_inference
 from raylm.inference.generate_stage import PROMPTS, BatchGenerator, GeneratedBatch, GenerateStage, select_results
 from raylm.inference.launch import count_local_cpus, log_loading, make_actor_options, open_engine
@@ -108,7 +109,7 @@ class GenerateResult(ReadableResult):
     tokens_per_second: float | None = None
     completions: list[str] = field(default_factory=list)
     cut_off: dict[str, int] = field(default_factory=dict)
-    _source: TableSource | None = field(default=None, repr=False, compare=False)
+    _read_dataframe: DataFrameReader | None = field(default=None, repr=False, compare=False)
 
     def __str__(self) -> str:
         replies = "\n\n".join(self.completions)
@@ -122,9 +123,9 @@ class GenerateResult(ReadableResult):
     @property
     def dataframe(self) -> "pd.DataFrame":
         """The input's own columns and rows, followed by the results (docs/generate.md#tables)."""
-        if self.output is None or self._source is None:
+        if self.output is None or self._read_dataframe is None:
             raise ConfigError("output", "wasn't set, so there's no file to read.", "Use `completions`.")
-        return self._source.build_dataframe(read_output_rows(locate_output(self.output)))
+        return self._read_dataframe()
 
     def to_dataset(self) -> "ray.data.Dataset":
         """Returns `output` as a lazy Dataset, in input order. Connects to Ray if necessary."""
@@ -223,7 +224,7 @@ def run_generation(config: GenerateConfig, frames: Frames | None = None) -> Gene
         tokens_per_second=rate,
         completions=completions,
         cut_off=totals.cut_off,
-        _source=source,
+        _read_dataframe=defer_dataframe(source, config.output),
     )
 
 

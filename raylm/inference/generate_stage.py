@@ -37,13 +37,14 @@ _RESULT_FIELDS = (
     "full_completion",
     "finish_reason",
     "completion_tokens",
-    "prompt_tokens",
     "token_ids",
     "logprobs",
     "turns",
     "error",
     "error_kind",
 )
+"""What a table gets. It lacks the prompt as it was sent, so it also lacks `prompt_tokens`, which promises that prompt
+to training and scoring. They read a table like any other dataset."""
 
 
 class GeneratedBatch(ResultBatch):

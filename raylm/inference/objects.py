@@ -29,8 +29,7 @@ def uses_cache(loaded: LoadedConfig[JobT]) -> bool:
 def save_objects(loaded: LoadedConfig[JobT]) -> Iterator[tuple[JobT, Frames]]:
     """Yields the settings with files in place of the objects, and the DataFrames behind those files.
 
-    In the cache, each combination of rows and settings has its own output. So an interrupted call continues, and an
-    earlier call's result never shows a later one's answers.
+    In the cache, each combination of rows and settings has its own output, so an interrupted call continues.
     """
     config = loaded.config
     if not uses_cache(loaded):
@@ -40,7 +39,7 @@ def save_objects(loaded: LoadedConfig[JobT]) -> Iterator[tuple[JobT, Frames]]:
     cache = get_user_cache("outputs")
     with snapshot_for_results(loaded, cache / "calls", max_rows=config.max_rows, is_shared=True) as saved:
         name = f"{compute_key(saved.model_dump(mode='json', exclude=_SAME_CALL))}.jsonl"
-        changes = {"output": str(cache / name), "overwrite": not getattr(saved, "resume", False)}
+        changes = {"output": str(cache / name), "overwrite": saved.overwrite or not getattr(saved, "resume", False)}
         yield saved.replace(changes), _list_frames(loaded, saved)
 
 

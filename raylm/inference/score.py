@@ -28,9 +28,10 @@ from raylm.inference.batches import (
     read_unfinished_batches,
     run_stage,
 )
+from raylm.inference.dataframes import DataFrameReader, defer_dataframe
 from raylm.inference.fingerprint import fingerprint_inference
 from raylm.inference.launch import count_local_cpus, make_actor_options, uses_local_gpus
-from raylm.inference.output import check_output, check_output_size, locate_output, read_output_dataset, read_output_rows
+from raylm.inference.output import check_output, check_output_size, read_output_dataset
 from raylm.inference.plan import needs_actors
 from raylm.inference.progress import show_rows
 from raylm.inference.reading import check_text_files, read_like_run
@@ -73,13 +74,13 @@ class ScoreResult(ReadableResult):
     completions: int
     failed: dict[str, int] = field(default_factory=dict)
     resumed: int = 0
-    _source: TableSource | None = field(default=None, repr=False, compare=False)
+    _read_dataframe: DataFrameReader | None = field(default=None, repr=False, compare=False)
 
     @property
     def dataframe(self) -> "pd.DataFrame":
         """The input's own columns and rows, followed by the results (docs/generate.md#tables)."""
-        assert self._source is not None
-        return self._source.build_dataframe(read_output_rows(locate_output(self.output)))
+        assert self._read_dataframe is not None
+        return self._read_dataframe()
 
     def to_dataset(self) -> "ray.data.Dataset":
         """Returns `output` as a lazy Dataset, in input order. Connects to Ray if necessary."""
@@ -119,7 +120,8 @@ def run_scoring(config: ScoreConfig, frames: Frames | None = None) -> ScoreResul
             if result_log.list_unfinished_files(file_numbers):
                 _score_all(config, use, files, result_log)
             result_log.finish(file_numbers, source)
-    return ScoreResult(config.output, totals.rows, totals.completions, totals.failed, resumed, source)
+    read_dataframe = defer_dataframe(source, config.output)
+    return ScoreResult(config.output, totals.rows, totals.completions, totals.failed, resumed, read_dataframe)
 
 
 def _check_model(config: ScoreConfig) -> "ModelUse":

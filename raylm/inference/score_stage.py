@@ -178,5 +178,8 @@ def _parse_generated_row(row: Any) -> list[ParsedRow]:
         raise RowProblem(f"has no completion: {row.get('error', 'no reason given')}")
     prompt = row["messages"] if "messages" in row else row["prompt"]
     history = parse_messages([{"role": "user", "content": prompt}] if isinstance(prompt, str) else prompt, {})
+    if history and history[-1]["role"] == "assistant" and "prompt_tokens" not in row:
+        remedy = "Remove the one that you don't want to score, or score a .jsonl output of raylm generate."
+        raise RowProblem("has an answer at the end of its messages, and another next to them.", remedy)
     chats = [build_conversation([*history, {"role": "assistant", "content": text or ""}], row) for text in texts]
     return [ParsedRow("conversation", chat, has_text_prompt=isinstance(prompt, str)) for chat in chats]

@@ -134,8 +134,22 @@ def _build_table(rows: Sequence[Line]) -> pa.Table:
 
 
 def _convert_frame(frame: "pd.DataFrame") -> pa.Table:
-    frame = frame.reset_index(drop=not any(frame.index.names), allow_duplicates=True)
-    return pa.table([_build_column(values) for _, values in frame.items()], names=list(map(str, frame.columns)))
+    """An index becomes a column, unless it only numbers the rows."""
+    is_numbering = not any(frame.index.names) and frame.index.dtype.kind == "i"
+    columns: dict[str, pa.Array] = {}
+    for label, values in frame.reset_index(drop=is_numbering, allow_duplicates=True).items():
+        name = str(label)
+        while name in columns:
+            name += "_"
+        columns[name] = _convert_series(values)
+    return pa.table(columns)
+
+
+def _convert_series(values: "pd.Series") -> pa.Array:
+    """Types that only pandas knows, such as periods and intervals, become text."""
+    column = _build_column(values)
+    value_type = column.type.value_type if pa.types.is_dictionary(column.type) else column.type
+    return pa.array(values.astype("string")) if isinstance(value_type, pa.BaseExtensionType) else column
 
 
 def _build_column(values: "Sequence[object] | pd.Series") -> pa.Array:

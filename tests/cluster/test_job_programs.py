@@ -94,6 +94,7 @@ def test_train_and_deploy_tests_on_rows_held_out_from_the_users_data(
         ("unchecked", {"auto": "better", "unchecked": "better"}, "which rows unchecked trained on", False),
         ("overwritten", {}, "no longer holds the model in production", False),
         ("own", {}, "own is already serving", False),
+        ("restored", {}, "own has served before", False),
     ],
 )
 def test_what_train_and_deploy_ships(
@@ -112,7 +113,9 @@ def test_what_train_and_deploy_ships(
     api = mock.MagicMock(evaluate=evaluate)
     api.connect = nullcontext
     api.train.return_value = mock.Mock(stopped=None, export_dir="own")
-    api.list_deployments.return_value = [mock.Mock(app_name="raylm", serving={"assistant": version})] if serving else []
+    previous = {"assistant": mock.Mock(path="own")} if serving == "restored" else {}
+    server = mock.Mock(app_name="raylm", serving={"assistant": version}, previous=previous)
+    api.list_deployments.return_value = [server] if serving else []
     program["main"].__globals__["raylm"] = api
     succeeds = is_deployed or serving == "own"
     with nullcontext() if succeeds else pytest.raises(SystemExit, match=outcome):

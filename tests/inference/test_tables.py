@@ -15,11 +15,15 @@ from python_calamine import load_workbook
 
 import raylm
 from raylm.cli import main
+from raylm.config.data import SourceConfig
+from raylm.data.dataset import Use, open_dataset
+from raylm.data.problems import RowProblem
 from raylm.errors import DataError, RunDirError
+from raylm.inference.score_stage import _parse_generated_row
 from tests.data.support import write_rows
 from tests.inference.backends.scripted_server import Reply, answer, serve_script
 
-RESULTS = ["completion", "finish_reason", "completion_tokens", "prompt_tokens"]
+RESULTS = ["completion", "finish_reason", "completion_tokens"]
 MAPPED = {"columns": {"prompt": "mr"}}
 
 
@@ -71,6 +75,37 @@ def test_parquet_keeps_its_types(model: str, is_file: bool) -> None:
     assert written.column_names == [*table.column_names, *RESULTS]
     assert written.select(table.column_names).equals(table)
     assert written["completion"].to_pylist() == list("abc")
+
+
+def test_parquet_holds_what_only_pandas_knows(model: str) -> None:
+    columns = {
+        "id": [1],
+        "mr": ["a"],
+        "band": pd.cut([1], [0, 2]),
+        "month": pd.period_range("2026-01", periods=1, freq="M"),
+    }
+    raylm.generate(model, data=pd.DataFrame(columns).set_index("id", drop=False), output="out.parquet", **MAPPED)
+    written = pq.read_table("out.parquet").drop_columns(RESULTS).to_pylist()
+    assert written == [{"id": 1, "id_": 1, "mr": "a", "band": "(0, 2]", "month": "2026-01"}]
+
+
+def test_a_result_never_shows_a_later_calls_answers(model: str) -> None:
+    settings: dict[str, Any] = {"output": "out.parquet", "overwrite": True}
+    from_file = raylm.generate(model, data=write_rows(Path("in.jsonl"), [{"prompt": "a"}]), **settings)
+    from_frame = raylm.generate(model, data=pd.DataFrame({"prompt": ["bb"]}), **settings)
+    raylm.generate(model, data=pd.DataFrame({"prompt": ["ccc"]}), **settings)
+    assert from_frame.dataframe.completion.tolist() == ["bb"]
+    with pytest.raises(DataError, match="no longer has this call's results"):
+        _ = from_file.dataframe
+
+
+def test_a_table_with_two_answers_is_not_read_as_one_conversation(model: str) -> None:
+    messages = [{"role": "user", "content": "a"}, {"role": "assistant", "content": "gold"}]
+    raylm.generate(model, data=[{"messages": messages}], output="out.parquet")
+    with pytest.raises(DataError, match="does not use the column completion"):
+        open_dataset([SourceConfig(path="out.parquet")], Use.EXAMPLES, "data")
+    with pytest.raises(RowProblem, match="and another next to them"):
+        _parse_generated_row(pq.read_table("out.parquet").to_pylist()[0])
 
 
 def test_rows_stay_aligned_despite_bad_ones_and_mixed_types(model: str, capsys: pytest.CaptureFixture[str]) -> None:

@@ -151,13 +151,13 @@ def _convert_generated_row(row: dict[str, Any]) -> dict[str, Any]:
         return row
     # A prompt-completion dataset can have `prompt_tokens` too.
     is_single = {"completion", "finish_reason", "completion_tokens"} <= row.keys()
+    if is_single and row["finish_reason"] == "length":
+        problem = "has a completion that was truncated at max_tokens. Regenerate it with a higher limit."
+        raise UnusedRow(DropReason.CUT, problem)
     if "prompt_tokens" not in row or not (is_single or "completions" in row):
         return row
     if "completions" in row:
         raise RowProblem("has several completions, but training needs one.", "Generate them with n=1.")
-    if row.get("finish_reason") == "length":
-        problem = "has a completion that was truncated at max_tokens. Regenerate it with a higher limit."
-        raise UnusedRow(DropReason.CUT, problem)
     if "messages" not in row:
         return {"type": "text2text", "prompt": row.get("prompt"), "completion": row["completion"]}
     return {"messages": [*row["messages"], _build_assistant_turn(row)], "tools": row.get("tools")}
