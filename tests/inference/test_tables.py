@@ -15,8 +15,6 @@ from python_calamine import load_workbook
 
 import raylm
 from raylm.cli import main
-from raylm.config.data import SourceConfig
-from raylm.data.dataset import Use, open_dataset
 from raylm.data.problems import RowProblem
 from raylm.errors import DataError, RunDirError
 from raylm.inference.score_stage import _parse_generated_row
@@ -99,11 +97,11 @@ def test_a_result_never_shows_a_later_calls_answers(model: str) -> None:
         _ = from_file.dataframe
 
 
-def test_a_table_with_two_answers_is_not_read_as_one_conversation(model: str) -> None:
+def test_a_table_with_two_answers_is_refused(model: str, capsys: pytest.CaptureFixture[str]) -> None:
     messages = [{"role": "user", "content": "a"}, {"role": "assistant", "content": "gold"}]
     raylm.generate(model, data=[{"messages": messages}], output="out.parquet")
-    with pytest.raises(DataError, match="does not use the column completion"):
-        open_dataset([SourceConfig(path="out.parquet")], Use.EXAMPLES, "data")
+    assert main(["data", "convert", "out.parquet", "converted.jsonl"]) != 0
+    assert "does not use the column completion" in capsys.readouterr().err
     with pytest.raises(RowProblem, match="and another next to them"):
         _parse_generated_row(pq.read_table("out.parquet").to_pylist()[0])
 
@@ -124,7 +122,7 @@ def test_in_excel_text_is_never_a_formula_or_cut_short(model: str) -> None:
     texts = ["=1+1", "#N/A", "007", "a\x01b\r\nc", "_x0041_", "😀\x02" * 9000, "z" * 70_000]
     frame = pd.DataFrame({"prompt": texts, "id": [2**60] * 7, "day": [datetime.date(2026, 1, 2)] * 7, "n": range(7)})
     raylm.generate(model, data=frame, output="out.xlsx")
-    header, *rows = load_workbook("out.xlsx", load_merged_cells=False).get_sheet_by_index(0).to_python()
+    header, *rows = load_workbook("out.xlsx").get_sheet_by_index(0, load_merged_cells=False).to_python()
     for name in ("prompt", "completion"):
         parts = [index for index, title in enumerate(header) if title.split(" (")[0] == name]
         assert ["".join(row[index] for index in parts) for row in rows] == texts
