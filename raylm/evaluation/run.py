@@ -164,7 +164,8 @@ def run_evaluation(explicit: EvaluateConfig) -> EvaluationResult:
     check_patterns(jobs, results, format_path(str(folders[-1])))
     tasks = {job.name: job.location for job in jobs}
     settings = ComparisonConfig(metrics=config.metrics, margin=config.margin)
-    comparison = compare_folders(folders, settings, tasks, uses_near_duplicates=config.find_near_duplicates)
+    runs = [plan.model.run if plan.model else None for plan in plans]
+    comparison = compare_folders(folders, settings, tasks, runs=runs, uses_near_duplicates=config.find_near_duplicates)
     if new_model := plans[-1].model:
         shown = [*comparison.results, *comparison.near_duplicates.labeled_results]
         files = [source.path for source in config.data]
@@ -188,6 +189,7 @@ def compare_folders(
     config: ComparisonConfig,
     tasks: Mapping[str, str] = MappingProxyType({}),
     *,
+    runs: Sequence[str | None] = (),
     uses_near_duplicates: bool = True,
 ) -> EvaluationResult:
     """Compares results without loading a model, and writes the report next to the last folder.
@@ -195,6 +197,7 @@ def compare_folders(
     Args:
         paths: Each model's results folder, the new model last.
         tasks: Each task to compare -> its `Job.location`. By default, all tasks in the folders are compared.
+        runs: Each model's run directory, if it's known, for the report to link to.
         uses_near_duplicates: Whether to use the near duplicates stored in the folders.
 
     Raises:
@@ -211,7 +214,8 @@ def compare_folders(
     check_margins(config.margin, reported)
     duplicates = summarize_without_duplicates(near_duplicates, models, results, metrics)
     answers = collect_answers(models, results, trained_ids)
-    report = write_evaluation_report(paths[-1].parent, results, models, answers, duplicates, tasks)
+    known_runs = {name: run for name, run in zip(folders, runs, strict=False) if run}
+    report = write_evaluation_report(paths[-1].parent, results, models, answers, duplicates, tasks, known_runs)
     locations = {name: to_location(folder) for name, folder in folders.items()}
     unused = find_unused(models)
     check = check_results(results, unused, config.margin)

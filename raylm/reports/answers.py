@@ -88,6 +88,11 @@ class Breakdown:
         return rows
 
     @property
+    def unlisted_mistakes(self) -> list[str]:
+        """For each part, the mistakes that `table` has no room for."""
+        return [", ".join(_format_counts(part.mistakes)[_MAX_LISTED[self.kind] :]) for part in self.parts]
+
+    @property
     def notes(self) -> list[str]:
         """What the table can't say about JSON answers."""
         shares = ", ".join(f"{model} {share:.1%}" for model, share in self.parsed.items())
@@ -125,6 +130,10 @@ class TaskAnswers:
         return f"{format_count(self.num_wrong, 'mistake')}{unknown} in {answers}"
 
 
+def _format_counts(counts: dict[str, int]) -> list[str]:
+    return [f"{name} ({count:,})" for name, count in counts.items()]
+
+
 def _format_most_common(counts: dict[str, int], limit: int) -> str:
-    texts = [f"{name} ({count:,})" for name, count in counts.items()]
+    texts = _format_counts(counts)
     return ", ".join(texts if len(texts) <= limit else [*texts[:limit], "…"])

@@ -72,6 +72,14 @@ class RunSummary:
         """The base model's name, without its folder or publisher."""
         return derive_model_name(self.model)
 
+    @property
+    def validation_result(self) -> tuple[str, float] | None:
+        """The metric and the exact value behind `result`, unless that comes from the training set."""
+        for name, value in zip(_RESULTS, (self.reward, self.accuracy, self.eval_loss), strict=True):
+            if value is not None and self.result.startswith(f"validation {name} "):
+                return name, value
+        return None
+
 
 SORT_KEYS = tuple(field.name for field in fields(RunSummary))
 # With these column widths, lines have at most 110 characters for usual names.
@@ -172,8 +180,11 @@ def compare_runs(runs: Sequence[AnyPath]) -> dict[str, list[Any]]:
     configs = [_dump_settings(_read_settings(run)) for run in runs]
     trees = [flatten(config) for config in configs]
     differences = {}
-    for key in {key for tree in trees for key in tree} - {"run.output"}:
+    keys = {key for tree in trees for key in tree} - {"run.output"}
+    for key in keys:
         values = [tree.get(key) for tree in trees]
+        if not any(values) and any(other.startswith(f"{key}.") for other in keys):
+            continue  # an empty list or section, whose entries in other runs show the difference
         compared = values
         section = key.partition(".")[0]
         if section in _DEPENDENT_SECTIONS and key not in _HYPERPARAMETERS:

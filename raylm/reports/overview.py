@@ -61,11 +61,6 @@ class RunOverview:
     num_steps: int | None
     loss_rise: str = ""
 
-    @property
-    def reports(self) -> set[str]:
-        """The folders of its evaluations' reports, relative to the run."""
-        return {dataset.report for dataset in self.evaluation.datasets if dataset.report} if self.evaluation else set()
-
 
 def read_overview(run: RunDir, series: Mapping[str, Series]) -> RunOverview:
     """Returns a run's state and key numbers. Once the run has ended, they describe the model that it exported."""

@@ -74,6 +74,11 @@ class RunEvaluation(BaseModel):
         """The verdicts on all datasets."""
         return [shown for dataset in self.datasets for shown in dataset.verdicts]
 
+    @property
+    def reports(self) -> set[str]:
+        """The folders of the datasets' reports, relative to the run."""
+        return {dataset.report for dataset in self.datasets if dataset.report}
+
     def add_to(self, earlier: "RunEvaluation | None") -> "RunEvaluation":
         """Returns what's known about this step, with any `worse` first, so that a short headline can't hide it.
 

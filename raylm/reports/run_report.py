@@ -2,12 +2,11 @@
 
 import math
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from itertools import pairwise
 from pathlib import Path
 from typing import Any
-from urllib.parse import quote
 
 import numpy as np
 from pydantic import JsonValue
@@ -24,7 +23,7 @@ from raylm.reports.curves import build_panels, read_series
 from raylm.reports.explain import extract_prompt_text
 from raylm.reports.listing import summarize_run
 from raylm.reports.overview import LAST_PHASES, read_overview
-from raylm.reports.pages.render import render, write_report
+from raylm.reports.pages.render import link_reports, render, write_report
 from raylm.reports.run_evaluation import RunEvaluation, read_run_evaluation
 from raylm.runs.checkpoints.layout import list_checkpoints, read_meta, select_best_checkpoint
 from raylm.runs.environment import read_hosts
@@ -75,7 +74,9 @@ def write_run_report(run: RunDir) -> Path:
     Raises:
         RunDirError: The folder is not a run directory.
     """
-    details = render_run_details(run)
+    evaluation = read_run_evaluation(run)
+    report_urls = link_reports(evaluation.reports if evaluation else ())
+    details = render_run_details(run, report_urls)
     config = _load_settings(run.path)
     name = (config and config.metrics.run_name) or run.path.name
     series = read_series(run.path)
@@ -87,7 +88,7 @@ def write_run_report(run: RunDir) -> Path:
         "reports/report.html.jinja",
         name=name,
         overview=overview,
-        report_urls={report: f"./{quote(report)}/report.html" for report in overview.reports},
+        report_urls=report_urls,
         summary=summary,
         panels=to_json(build_panels({name: series})).decode(),
         details=details,
@@ -95,10 +96,11 @@ def write_run_report(run: RunDir) -> Path:
     return write_report(run.path, f"Run {name}", body, has_charts=True)
 
 
-def render_run_details(run: RunDir, *, linked_name: str = "") -> str:
+def render_run_details(run: RunDir, report_urls: Mapping[str, str], *, linked_name: str = "") -> str:
     """Returns the HTML of answers, rollouts, outliers, settings, data, checkpoints and hosts.
 
     Args:
+        report_urls: An evaluation's `report` -> its address.
         linked_name: The name of the run in `raylm ui`, where steps are buttons.
 
     Raises:
@@ -120,6 +122,7 @@ def render_run_details(run: RunDir, *, linked_name: str = "") -> str:
     return render(
         "reports/details.html.jinja",
         linked_name=linked_name,
+        report_urls=report_urls,
         run=run,
         config=config,
         settings=(run.path / CONFIG_FILE).read_text(encoding="utf-8"),

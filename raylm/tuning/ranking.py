@@ -57,6 +57,13 @@ class TrialGroup:
         """The difference between the best and the worst seed, or None without several seeds."""
         return max(self.values) - min(self.values) if len(self.values) > 1 else None
 
+    @property
+    def state_suffix(self) -> str:
+        """What follows the trials' numbers unless they all finished, such as ` (failed)`."""
+        if self.states == f"{len(self.trials)} finished":
+            return ""
+        return f" ({self.states.removeprefix('1 ') if len(self.trials) == 1 else self.states})"
+
 
 @dataclass(frozen=True, slots=True)
 class Ranking:
@@ -65,7 +72,8 @@ class Ranking:
     Attributes:
         groups: All settings that were tried, best first.
         rows: The top ten groups, or each optimizer's best if there are several.
-        notes: Caveats about the ranking, such as a best learning rate at the edge of its range.
+        notes: Caveats about the ranking, such as a best learning rate at the edge of its range. Their advice never
+            rests on unfinished trials.
     """
 
     metric: str
@@ -87,9 +95,7 @@ class Ranking:
             cells["spread"] = "" if row.spread is None else f"{row.spread:.4f}"
             cells["step time"] = "" if row.step_s is None else f"{row.step_s:.3g} s"
             cells["optimizer memory"] = "" if row.optimizer_bytes is None else _format_bytes(row.optimizer_bytes)
-            cells["trial"] = ", ".join(map(str, sorted(row.trials)))
-            if row.states != f"{len(row.trials)} finished":
-                cells["trial"] += f" ({row.states.removeprefix('1 ') if len(row.trials) == 1 else row.states})"
+            cells["trial"] = ", ".join(map(str, sorted(row.trials))) + row.state_suffix
             table.append(cells)
         return [{name: cell for name, cell in cells.items() if any(row[name] for row in table)} for cells in table]
 
@@ -105,9 +111,9 @@ def build_ranking(trials: Collection[Trial], metric: str, mode: str, space: Spac
     for group in groups:
         leaders.setdefault(str(group.settings.get(OPTIMIZER_KEY)), group)
     rows = list(leaders.values()) if len(leaders) > 1 else groups[:_MAX_ROWS]
-    diverged = {trial.number for trial in trials if trial.has_diverged}
-    tried = [group for group in groups if group.values or diverged.intersection(group.trials)]
-    notes = [*_describe_edges(leaders.values(), tried, space), *_describe_noise(groups, metric)]
+    concluded = {trial.number for trial in trials if trial.has_result or trial.has_diverged}
+    tried = [group for group in groups if concluded.intersection(group.trials)]
+    notes = [*_describe_edges(leaders.values(), tried, space), *_describe_noise(tried, metric)]
     for row in rows:
         if len(leaders) > 1 and "failed" in row.states and not row.values:
             notes.append(f"No trial with {label_settings(row.settings, groups).get(OPTIMIZER_KEY)} has succeeded.")
@@ -160,7 +166,7 @@ def _summarize(trials: Sequence[Trial], metric: str, mode: str) -> TrialGroup:
 def _describe_edges(leaders: Iterable[TrialGroup], groups: Sequence[TrialGroup], space: Space) -> list[str]:
     names: dict[str, list[str]] = {}
     for leader in leaders:
-        if leader.value is not None and (edge := _find_edge(leader, groups, space)):
+        if leader in groups and leader.value is not None and (edge := _find_edge(leader, groups, space)):
             names.setdefault(edge, []).append(label_settings(leader.settings, groups).get(OPTIMIZER_KEY, ""))
     notes = []
     for edge, optimizers in sorted(names.items()):

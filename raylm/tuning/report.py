@@ -9,13 +9,17 @@ from pydantic_core import to_json
 from raylm.config.search_space import flatten_overrides
 from raylm.config.sweep import LEARNING_RATE_KEY
 from raylm.reports.pages.render import render, write_report
+from raylm.runs.best import BEST, follow_best
 from raylm.runs.run_dir import CONFIG_FILE, MARKER
 from raylm.storage.locks import is_locked
+from raylm.storage.paths import to_location
 from raylm.storage.urls import hide_secrets
 from raylm.trainer.supervisor import TrialReport
 from raylm.tuning.ranking import Ranking, label_settings
 from raylm.tuning.space import OPTIMIZER_KEY, read_positive_number
+from raylm.tuning.sweep_dir import BEST_FILE, SweepDir
 from raylm.tuning.trials import Trial, describe_states, locate_trial, rank_trials
+from raylm.utils.formatting import quote_argument
 
 _MAX_CURVES = 10
 """The charts have this many colors."""
@@ -35,14 +39,34 @@ class ListedTrial:
 
 
 @dataclass(frozen=True, slots=True)
+class Winner:
+    """The trial that a sweep chose when it ended.
+
+    Attributes:
+        config: Where best.yaml is.
+        serve_command: Empty unless its model has been exported.
+    """
+
+    trial: ListedTrial
+    config: str
+    serve_command: str
+
+
+@dataclass(frozen=True, slots=True)
 class ListedSweep:
-    """A sweep and its trials, best first."""
+    """A sweep and its trials, best first. It has no `winner` while it runs, or if it was killed before it chose one."""
 
     name: str
     is_running: bool
     mode: str
     ranking: Ranking
     trials: list[ListedTrial]
+    winner: Winner | None
+
+    @property
+    def notes(self) -> list[str]:
+        """The ranking's advice. A running sweep has none, since its next trial may do just that."""
+        return [] if self.is_running else self.ranking.notes
 
     @property
     def states(self) -> str:
@@ -91,12 +115,12 @@ class ListedSweep:
 
 
 def list_sweep(
-    name: str, folder: Path, trials: Collection[Trial], ranking: Ranking, mode: str, *, is_running: bool
+    name: str, sweep_dir: SweepDir, trials: Collection[Trial], ranking: Ranking, mode: str, *, is_running: bool
 ) -> ListedSweep:
     """Collects a sweep's trials and their current states for display."""
     listed = []
     for trial in rank_trials(trials, ranking.metric, mode):
-        run_dir = locate_trial(folder, trial.number)
+        run_dir = locate_trial(sweep_dir.path, trial.number)
         state: str = trial.state
         if is_running and not trial.has_ended:
             state = "running" if is_locked(run_dir / MARKER) else "waiting"
@@ -110,14 +134,34 @@ def list_sweep(
                 settings=label_settings(hide_secrets(flatten_overrides(trial.settings)), ranking.groups),
             )
         )
-    return ListedSweep(name, is_running, mode, ranking, listed)
+    winner = None if is_running else _find_winner(sweep_dir, listed)
+    return ListedSweep(name, is_running, mode, ranking, listed, winner)
 
 
-def write_sweep_report(folder: Path, trials: Collection[Trial], ranking: Ranking, mode: str) -> Path:
+def write_sweep_report(sweep_dir: SweepDir, trials: Collection[Trial], ranking: Ranking, mode: str) -> Path:
     """Writes report.html into a sweep's folder, and returns its path."""
     from raylm.reports.curves import build_panels, read_series  # imports PyArrow
 
-    sweep = list_sweep(folder.name, folder, trials, ranking, mode, is_running=False)
+    folder = sweep_dir.path
+    sweep = list_sweep(folder.name, sweep_dir, trials, ranking, mode, is_running=False)
     series = {f"trial {trial.number}": read_series(locate_trial(folder, trial.number)) for trial in sweep.charted}
-    body = render("tuning/report.html.jinja", sweep=sweep, panels=to_json(build_panels(series)).decode())
+    pages = {trial.number: trial.run_dir / "report.html" for trial in sweep.trials if trial.run_dir}
+    body = render(
+        "tuning/report.html.jinja",
+        sweep=sweep,
+        urls={number: page.relative_to(folder).as_posix() for number, page in pages.items() if page.is_file()},
+        panels=to_json(build_panels(series)).decode(),
+    )
     return write_report(folder, f"Sweep {folder.name}", body, has_charts=True)
+
+
+def _find_winner(sweep_dir: SweepDir, trials: Collection[ListedTrial]) -> Winner | None:
+    """Follows `best`, so that a page names the model that commands load for the sweep."""
+    best = follow_best(sweep_dir.store / BEST).resolve()
+    for trial in trials:
+        run = sweep_dir.locate_trial(trial.number)
+        if trial.best and best.name == run.path.name:
+            has_model = (run.store / run.export.name / "config.json").is_file()
+            serve_command = f"raylm serve {quote_argument(hide_secrets(str(sweep_dir)))}" if has_model else ""
+            return Winner(trial, hide_secrets(to_location(sweep_dir.store / BEST_FILE)), serve_command)
+    return None

@@ -34,7 +34,7 @@ from raylm.training.resolve import make_inputs_absolute
 from raylm.tuning.ranking import Ranking, build_ranking
 from raylm.tuning.report import write_sweep_report
 from raylm.tuning.space import find_base_rate, read_positive_number
-from raylm.tuning.sweep_dir import SweepDir
+from raylm.tuning.sweep_dir import BEST_FILE, SweepDir
 from raylm.tuning.trial_configs import TrialConfigs
 from raylm.tuning.trials import Trial, describe_states, find_best, rank_trials
 from raylm.utils.display import ReadableResult, shorten_paths
@@ -46,7 +46,6 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-BEST_FILE = "best.yaml"
 RESULTS_FILE = "results.csv"
 TUNE_FOLDER = "ray"
 _FORGETTING = (
@@ -192,7 +191,7 @@ def finish_sweep(configs: TrialConfigs, trials: Collection[Trial], *, interrupte
             if link.is_symlink() or link.is_file():
                 with check_before_writes(sweep_dir.check_ownership):
                     delete_path(link)
-    report = sweep_dir.upload(write_sweep_report(sweep_dir.path, trials, ranking, mode))
+    report = sweep_dir.upload(write_sweep_report(sweep_dir, trials, ranking, mode))
     failed = any(trial.state == "failed" and not trial.has_diverged for trial in trials)
     return replace(result, ranking=ranking, report=report, is_cut_short=failed and configs.config.search_name == "walk")
 

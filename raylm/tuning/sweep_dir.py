@@ -31,6 +31,7 @@ from raylm.tuning.trials import TRIAL_FILE, TRIALS_FOLDER, locate_trial
 from raylm.utils.threads import map_in_threads
 
 SWEEP_FILE = "sweep.yaml"
+BEST_FILE = "best.yaml"
 MARKER = ".raylm-sweep"
 """Marks a folder as a raylm sweep, since other tools also write a `sweep.yaml`. The driver locks it, or in object
 storage, writes its token there."""

@@ -108,6 +108,13 @@ def test_a_best_rate_at_the_edge_is_noted(
     assert [note.split()[0] for note in list_edges(ranking)] == ([edge] if edge else [])
 
 
+@pytest.mark.parametrize("unfinished", [0, 1])
+def test_an_unfinished_trial_leads_to_no_advice(unfinished: int) -> None:
+    trials = make_trials([({RATE: 1}, 2), ({RATE: 10}, 1)])
+    trials[unfinished].state = "unfinished"
+    assert rank(trials).notes == []
+
+
 def test_edges_are_found_within_each_optimizers_and_each_conditions_range() -> None:
     results = [("adamw", 1, 3), ("adamw", 2, 2), ("sgd", 10, 4), ("sgd", 20, 5), ("lion", 1, 7), ("lion", 3, 6)]
     sections = make_trials(

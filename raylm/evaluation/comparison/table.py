@@ -47,7 +47,7 @@ def format_metric(metric: str, value: float, *, sign: str = "") -> str:
     """Formats a metric's value. Pass `sign="+"` to prefix positive values with a plus sign."""
     if metric in METRICS and METRICS[metric].is_share:
         return f"{value:{sign}.1%}"
-    return f"{value:{sign}.4g}"
+    return f"{value:{sign},.0f}" if 1e3 <= abs(value) < 1e9 else f"{value:{sign}.4g}"
 
 
 def format_results(results: Sequence[TaskResult], unused: Unused) -> str:

@@ -17,7 +17,7 @@ from raylm.evaluation.questions.jobs import Job
 from raylm.evaluation.results import Results, name_dataset, name_folder
 from raylm.models.resolved import ResolvedModel
 from raylm.reports.answers import TaskAnswers
-from raylm.reports.pages.render import render, write_report
+from raylm.reports.pages.render import link_reports, render, write_report
 from raylm.reports.run_evaluation import DatasetEvaluation, RunEvaluation, ShownVerdict
 from raylm.reports.run_report import update_run_report
 from raylm.runs.events import read_start_time
@@ -47,6 +47,7 @@ class EvaluationReport:
         near_duplicates: Task -> some of its rows that nearly repeat a training row.
         files: Dataset or task -> where its rows came from, if that's known.
         time: When it was last written, in seconds since the epoch, if that's known.
+        runs: Model -> its run directory, relative to the report. Omitted if either is in a bucket.
     """
 
     models: list[str]
@@ -57,6 +58,16 @@ class EvaluationReport:
     near_duplicates: dict[str, list[DuplicateExample]] = field(default_factory=dict)
     files: dict[str, str] = field(default_factory=dict)
     time: float | None = None
+    runs: dict[str, str] = field(default_factory=dict)
+
+    @property
+    def duplicates_by_dataset(self) -> dict[str, list[DuplicateExample]]:
+        """`near_duplicates` without repeats, since a dataset's loss and answers come from the same rows."""
+        datasets: dict[str, list[DuplicateExample]] = {}
+        for task, examples in self.near_duplicates.items():
+            known = datasets.setdefault(name_dataset(task), [])
+            known += [example for example in examples if example not in known]
+        return datasets
 
 
 _REPORT = Stored("evaluation report", EvaluationReport)
@@ -69,11 +80,13 @@ def write_evaluation_report(
     answers: dict[str, TaskAnswers],
     duplicates: DuplicateReport,
     locations: Mapping[str, str],
+    runs: Mapping[str, str],
 ) -> AnyPath:
     """Writes report.json and report.html to their own folder in `output`, and returns the HTML file's path.
 
     Args:
         locations: Task -> `Job.location`. A bucket doesn't get their absolute paths.
+        runs: Model -> the run directory that holds it, if there is one.
     """
     results = [*results, *duplicates.labeled_results]
     report = EvaluationReport(
@@ -87,11 +100,14 @@ def write_evaluation_report(
     )
     folder = output / name_folder(f"report-{'-vs-'.join(reversed(report.models))}", report)
     files = report.files if isinstance(output, Path) else hide_folders(report.files)
-    report = replace(report, files=files, time=time.time())  # after naming the folder, which a repeat must find again
+    links = {model: link for model, run in runs.items() if (link := _relate(parse_path(run), folder))}
+    # Only after naming the folder, which a repeat must find again.
+    report = replace(report, files=files, time=time.time(), runs=links)
     with stage_output(folder, may_exist=True) as staged:
         staged.mkdir(exist_ok=True)
         write_atomically(staged / REPORT_DATA_FILE, _REPORT.adapter.dump_json(report))
-        page = write_report(staged, f"Evaluation of {report.models[-1]}", render(TEMPLATE, report=report))
+        body = render(TEMPLATE, report=report, run_urls=link_reports(links.values()))
+        page = write_report(staged, f"Evaluation of {report.models[-1]}", body)
     return folder / page.name
 
 
@@ -123,9 +139,7 @@ def add_evaluation_to_run(
     run = parse_path(model.run)
     has_users_rows = bool(explicit.data or explicit.tasks or explicit.suite)
     has_the_rows = not isinstance(run, Path) and list(files) == [to_location(run / HELD_OUT_FILE)]
-    link = ""
-    if isinstance(run, Path) and isinstance(report, Path):
-        link = os.path.relpath(report.resolve().parent, run)
+    link = _relate(report.parent, run)
     try:
         is_own_folder = isinstance(run, Path) and run.stat().st_uid == os.geteuid()
         names = dict.fromkeys(name_dataset(job.name) for job in jobs)
@@ -137,6 +151,13 @@ def add_evaluation_to_run(
             update_run_report(run, RunEvaluation(step=model.step, datasets=datasets))
     except Exception as error:  # the run's report is optional, so not even a bug in it may cost the verdict
         logger.warning("The results couldn't be added to the run's own report: %s", error)
+
+
+def _relate(folder: AnyPath, start: AnyPath) -> str:
+    """Returns a folder's path from another, so that both can move together, or "" if either is in a bucket."""
+    if isinstance(folder, Path) and isinstance(start, Path):
+        return os.path.relpath(folder.resolve(), start.resolve())
+    return ""
 
 
 def _collect_dataset(

@@ -38,6 +38,8 @@ from raylm.utils.display import warn_once
 logger = logging.getLogger(__name__)
 
 _GENERIC_NAMES = ("runs", "export", "adapter", "best", "")
+_TRIAL_FOLDER = re.compile(r"(?<=[^/])/trials/0*(\d+)(?=/|$)")
+"""A trial is named after its sweep, since its own folder is only a number."""
 _TRIAL_TOKENS = 16
 _SPARE_TOKENS = 40
 """Room for whitespace and a stop string, and enough to recognize a loop."""
@@ -79,7 +81,7 @@ def locate_models(config: EvaluateConfig) -> list[EnginePlan]:
 def inspect_model(config: EvaluateConfig, plan: EnginePlan, *, is_scored: bool) -> Candidate:
     """Finds a model's name and tokenizer. A server's tokenizer is only needed if it `is_scored`."""
     if plan.model:
-        parts = re.split(r"[/\\]", format_path(plan.model.name))
+        parts = re.split(r"[/\\]", _TRIAL_FOLDER.sub(r"-trial-\1", format_path(plan.model.name)))
         name = next((part for part in reversed(parts) if part not in _GENERIC_NAMES), "model")
         if parts[-1] in PARENT_FOLDERS.values() and parts[:-1]:  # the original's name now means another model
             name = f"parent-of-{parts[-2]}"

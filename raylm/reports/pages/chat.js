@@ -7,6 +7,7 @@ const MARKDOWN_TIMEOUT_MS = 10_000
 // One input for one or two conversations.
 class ChatPanel extends HTMLElement {
   #conversations = []
+  #spare = null  // the second conversation, while Compare is off
   #choices = {models: []}
   #running = null
 
@@ -14,7 +15,7 @@ class ChatPanel extends HTMLElement {
     for (const log of this.querySelectorAll(".chat-log")) log.scrollTop = log.scrollHeight
     if (this.#conversations.length) return  // the user has come back to it
     this.#addListeners()
-    this.#addConversation()
+    this.#show(this.#createConversation())
     if (this.dataset.choices) this.#setChoices(JSON.parse(this.dataset.choices))
     else this.#listModels()
   }
@@ -31,6 +32,7 @@ class ChatPanel extends HTMLElement {
       credentials.token = event.target.value.trim()
       this.#listModels()
     })
+    addEventListener("beforeunload", event => this.querySelector(".chat-response") && event.preventDefault())
     this.#control("compare").onclick = () => this.#toggleComparison()
     this.#control("clear").onclick = () => this.#clear()
     this.#control("stop").onclick = () => this.#running?.abort()
@@ -67,19 +69,24 @@ class ChatPanel extends HTMLElement {
     if (choices.is_comparing) this.#toggleComparison()
   }
 
-  #addConversation() {
-    const element = this.querySelector("template").content.firstElementChild.cloneNode(true)
-    const conversation = new ChatConversation(element)
-    this.querySelector(".chat-sides").append(element)
+  #createConversation() {
+    return new ChatConversation(this.querySelector("template").content.firstElementChild.cloneNode(true))
+  }
+
+  #show(conversation) {
+    conversation.addTo(this.querySelector(".chat-sides"))
     this.#conversations.push(conversation)
-    return conversation
   }
 
   #toggleComparison() {
     const [first, second] = this.#conversations
     this.#control("compare").ariaPressed = String(!second)
-    if (second) return this.#conversations.pop().remove()
-    const added = this.#addConversation()
+    if (second) {
+      this.#spare = this.#conversations.pop()
+      return second.remove()
+    }
+    const added = this.#spare ?? this.#createConversation()
+    this.#show(added)
     added.labelAsSecond()
     added.setChoices(this.#choices, this.#choices.models.find(id => id !== first.model))
   }
@@ -87,6 +94,7 @@ class ChatPanel extends HTMLElement {
   #clear() {
     this.#running?.abort()
     for (const conversation of this.#conversations) conversation.clear()
+    this.#spare?.clear()
     this.#control("message").focus()
   }
 
@@ -151,24 +159,37 @@ class ChatPanel extends HTMLElement {
   }
 }
 
-// One side of the chat: a model, a system prompt, and their messages.
+// One side of the chat: a model and a system prompt. Each model has its own history, so that it never continues
+// another's answers as if they were its own.
 class ChatConversation {
   #element
   #select
   #system
   #log
-  #messages = []
-  #removal = new AbortController()
+  #histories = new Map()
+  #removal
 
   constructor(element) {
     this.#element = element
     this.#select = element.querySelector("select")
     this.#system = element.querySelector("textarea")
     this.#log = element.querySelector(".chat-log")
+    this.#select.onchange = () => this.#showHistory()
   }
 
   get model() {
     return this.#select.value
+  }
+
+  // The messages that the chosen model gets, and the elements that show them.
+  get #history() {
+    if (!this.#histories.has(this.model)) this.#histories.set(this.model, {messages: [], elements: []})
+    return this.#histories.get(this.model)
+  }
+
+  #showHistory() {
+    this.#log.replaceChildren(...this.#history.elements)
+    this.#log.scrollTop = this.#log.scrollHeight
   }
 
   // Keeps the current model if it is among the new ones.
@@ -176,6 +197,7 @@ class ChatConversation {
     const chosen = this.model || preferred
     this.#select.replaceChildren(...models.map(id => new Option(id, id, false, id === chosen)))
     this.#system.value ||= system ?? ""
+    this.#showHistory()
   }
 
   labelAsSecond() {
@@ -184,8 +206,13 @@ class ChatConversation {
   }
 
   clear() {
-    this.#messages = []
-    this.#log.replaceChildren()
+    this.#histories.clear()
+    this.#showHistory()
+  }
+
+  addTo(parent) {
+    this.#removal = new AbortController()
+    parent.append(this.#element)
   }
 
   remove() {
@@ -195,7 +222,7 @@ class ChatConversation {
 
   // Shows the prompt and streams the response. Returns whether there is a response; if not, the prompt is not sent again.
   async send({text, images}, sampling, signal) {
-    const messages = this.#messages
+    const {messages, elements} = this.#history
     const parts = images.map(url => ({type: "image_url", image_url: {url}}))
     const message = {role: "user", content: parts.length ? [...parts, {type: "text", text}] : text}
     const system = this.#system.value.trim() ? [{role: "system", content: this.#system.value}] : []
@@ -203,6 +230,7 @@ class ChatConversation {
     const pictures = images.map(src => create("img", {src, alt: "Attached image"}))
     const prompt = create("article", {className: "chat-prompt"}, ...pictures, text)
     const response = new ChatResponse(this.model, change => this.#keepAtEnd(change))
+    elements.push(prompt, response.element)
     this.#log.append(prompt, response.element)
     this.#log.scrollTop = this.#log.scrollHeight
     const content = await response.receive(request, AbortSignal.any([signal, this.#removal.signal]))

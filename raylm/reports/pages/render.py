@@ -4,10 +4,11 @@ import base64
 import hashlib
 import json
 import time
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING
+from urllib.parse import quote
 
 from raylm.storage.files import write_atomically
 from raylm.utils.formatting import format_duration
@@ -61,6 +62,11 @@ def write_report(folder: Path, title: str, body: str, *, has_charts: bool = Fals
     page = render_document(title, f"<main>\n{body}</main>", scripts=scripts, library=library, is_served=False)
     write_atomically(folder / "report.html", page)
     return folder / "report.html"
+
+
+def link_reports(folders: Iterable[str]) -> dict[str, str]:
+    """Returns the address of each folder's report.html. The folders are relative to the page that links to them."""
+    return {folder: f"./{quote(folder)}/report.html" for folder in folders}
 
 
 @cache

@@ -32,9 +32,11 @@ def create_router(config: UiConfig, commands: CommandManager) -> APIRouter:
         return HTMLResponse(render_markdown(text))
 
     @router.post("/chat/reply")
-    def stream_reply(request: ReplyRequest) -> StreamingResponse:
+    def stream_reply(request: ReplyRequest, key: str | None = None) -> StreamingResponse:
+        command = commands.get("chat")
         chat = commands.loaded_chat
-        if chat is None or request.model not in chat.models:
+        # Another tab may have loaded a newer export, or a run whose base has the same name.
+        if chat is None or command is None or key not in (None, command.model_key) or request.model not in chat.models:
             raise NotFoundError("chat", f"{request.model} isn't loaded.", "Click Chat on the run's page.")
         return StreamingResponse(relay_reply(chat.socket, request), media_type="text/event-stream")
 

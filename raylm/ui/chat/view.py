@@ -6,6 +6,7 @@ from pathlib import Path
 from pydantic import BaseModel
 
 from raylm.reports.pages.render import render
+from raylm.runs.best import BEST, follow_best
 from raylm.runs.run_dir import RunDir
 from raylm.ui.commands.manager import CommandManager
 from raylm.ui.commands.spec import has_chat_model
@@ -19,6 +20,8 @@ class ChatChoices(BaseModel):
     models: list[str]
     system: str | None
     is_comparing: bool
+    key: str
+    """See `RunCommand.model_key`. A conversation only continues with the models that it began with."""
 
 
 def render_chat(folder: Path, commands: CommandManager, run_name: str | None) -> str:
@@ -30,10 +33,22 @@ def render_chat(folder: Path, commands: CommandManager, run_name: str | None) ->
     command = commands.get("chat")
     show = partial(render, "ui/chat/view.html.jinja", command=command, run_name=run_name, can_start=commands.can_start)
     if command is None or run_name not in (None, command.spec.run_name):
-        names = [run_name] if run_name else [name for kind, name in Catalog(folder).walk() if kind == "run"]
+        names = [run_name] if run_name else _list_runs(Catalog(folder))
         return show(runs=[name for name in names if has_chat_model(RunDir(folder / name))])
     chat = commands.loaded_chat
     if chat is None:
         return show(is_loading=True)
     is_comparing = len(chat.models) > 1 and not chat.takes_turns
-    return show(choices=ChatChoices(models=chat.models, system=chat.system, is_comparing=is_comparing))
+    choices = ChatChoices(models=chat.models, system=chat.system, is_comparing=is_comparing, key=command.model_key)
+    return show(choices=choices)
+
+
+def _list_runs(catalog: Catalog) -> list[str]:
+    """Returns the names of all runs, including each sweep's winner."""
+    names = []
+    for kind, name in catalog.walk():
+        if kind == "run":
+            names.append(name)
+        elif kind == "sweep" and (winner := catalog.find("run", Path(str(follow_best(catalog.folder / name / BEST))))):
+            names.append(winner)
+    return names

@@ -14,6 +14,7 @@ from raylm.errors import ErrorReport
 from raylm.ui.commands.spec import CommandReport, CommandSpec, describe_export_lag, read_export_time
 from raylm.ui.process import read_error, read_output, read_tail, start_command
 from raylm.utils.formatting import format_duration
+from raylm.utils.keys import compute_key
 
 CommandState = Literal["running", "ready", "stopping", "done", "failed"]
 
@@ -61,6 +62,11 @@ class RunCommand:
     def is_outdated(self) -> bool:
         """Whether the run has exported a newer model since the command started."""
         return read_export_time(self.spec.run) != self._export_time
+
+    @property
+    def model_key(self) -> str:
+        """Identifies the run and the export that the command started with."""
+        return compute_key(self.spec.run_name, self._export_time)
 
     @property
     def export_lag(self) -> str:

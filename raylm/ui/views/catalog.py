@@ -3,11 +3,12 @@
 import os
 import threading
 from collections import OrderedDict
-from collections.abc import Callable, Hashable, Iterator
+from collections.abc import Callable, Hashable, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Generic, Literal, TypeVar
+from urllib.parse import urlencode
 
 from raylm.errors import RaylmError
 from raylm.evaluation.display.page import REPORT_DATA_FILE, read_evaluation_report
@@ -117,11 +118,15 @@ class Catalog:
         version = (*map(read_version, files), is_locked(path / RUN_MARKER))
         return self._summaries.get(path, version, lambda: summarize_run(path, self.folder))
 
-    def find_evaluation(self, path: Path) -> str | None:
-        """Returns the name of the evaluation at a path that a run gives, or None if it's gone or outside the folder."""
+    def find(self, kind: Kind, path: Path) -> str | None:
+        """Returns the name of what's at a path that a stored file gives, or None if it's gone or outside the folder."""
         with suppress(ValueError, NotFoundError):
-            return self.name(self.locate("evaluation", self.name(Path(os.path.normpath(path)))))
+            return self.name(self.locate(kind, self.name(Path(os.path.normpath(path)))))
         return None
+
+    def link(self, kind: Kind, start: Path, paths: Iterable[str]) -> dict[str, str]:
+        """Returns the page of each path, relative to `start`, that `find` finds."""
+        return {path: format_url(kind, name) for path in paths if (name := self.find(kind, start / path))}
 
     def summarize_evaluation(self, name: str) -> ListedEvaluation | None:
         """Summarizes an evaluation. Returns None if another program wrote the report.json."""
@@ -137,6 +142,11 @@ class Catalog:
         ]
         against = report.models[0] if len(report.models) > 1 else ""
         return ListedEvaluation(name, against, results, list(report.files.values()), report.time)
+
+
+def format_url(kind: Kind, name: str) -> str:
+    """Returns the address of a run's, sweep's or evaluation's page."""
+    return f"#/{kind}?{urlencode({'name': name})}"
 
 
 def read_version(path: Path) -> tuple[int, int] | None:

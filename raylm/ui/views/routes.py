@@ -5,7 +5,6 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Annotated
-from urllib.parse import urlencode
 
 from fastapi import APIRouter, Query
 from fastapi.responses import HTMLResponse, Response
@@ -20,6 +19,7 @@ from raylm.reports.explain import explain_run
 from raylm.reports.listing import compare_runs
 from raylm.reports.overview import RunState, read_overview
 from raylm.reports.pages.render import render
+from raylm.reports.run_evaluation import read_run_evaluation
 from raylm.reports.run_report import NUM_OUTLIERS, render_run_details
 from raylm.runs.events import Phase, describe_phase, read_events
 from raylm.runs.run_dir import MARKER, RunDir
@@ -31,7 +31,8 @@ from raylm.ui.fine_tuning.jobs import FineTuneJob, find_job_of_run, list_jobs
 from raylm.ui.fine_tuning.state_folder import has_no_link
 from raylm.ui.folder import locate
 from raylm.ui.views.catalog import Catalog, read_version
-from raylm.ui.views.sweeps import read_sweep
+from raylm.ui.views.comparison import compare_results
+from raylm.ui.views.sweeps import find_origin, link_trials, name_trials, read_sweep
 from raylm.utils.formatting import quote_argument
 
 MAX_COMPARED_RUNS = 10
@@ -52,6 +53,7 @@ def create_router(config: UiConfig, commands: CommandManager) -> APIRouter:
         runs = []
         sweeps = []
         evaluations = []
+        winners = {}
         problems = []
         for kind, name in catalog.walk():
             try:
@@ -60,7 +62,13 @@ def create_router(config: UiConfig, commands: CommandManager) -> APIRouter:
                 elif kind == "evaluation" and (evaluation := catalog.summarize_evaluation(name)):
                     evaluations.append(evaluation)
                 elif kind == "sweep" and (catalog.folder / name / SWEEP_FILE).is_file():
-                    sweeps.append(read_sweep(catalog, name))
+                    sweep = read_sweep(catalog, name)
+                    sweeps.append(sweep)
+                    if sweep.winner and sweep.winner.trial.run_dir:
+                        winner = catalog.name(sweep.winner.trial.run_dir)
+                        winners[name] = winner
+                        if run := catalog.summarize_run(winner):
+                            runs.append((winner, run))
             except (RaylmError, OSError) as error:
                 problems.append(str(error))
         runs.sort(key=lambda named: named[1].date, reverse=True)
@@ -74,6 +82,7 @@ def create_router(config: UiConfig, commands: CommandManager) -> APIRouter:
             jobs=jobs,
             name_job_state=name_job_state,
             sweeps=sweeps,
+            winners=winners,
             evaluations=evaluations,
             problems=problems,
             derive_model_name=derive_model_name,
@@ -89,7 +98,6 @@ def create_router(config: UiConfig, commands: CommandManager) -> APIRouter:
         overview = read_overview(RunDir(path), catalog.read_series(name) if has_files else {})
         if job:
             overview = replace(overview, state=_combine_states(job, overview.state))
-        reports = {report: catalog.find_evaluation(path / report) for report in overview.reports}
         return render(
             "ui/views/run.html.jinja",
             name=name,
@@ -103,13 +111,17 @@ def create_router(config: UiConfig, commands: CommandManager) -> APIRouter:
             read_only=config.read_only,
             has_files=has_files,
             evaluation_version=read_version(RunDir(path).evaluation),
-            report_urls={key: f"#/evaluation?{urlencode({'name': found})}" for key, found in reports.items() if found},
+            report_urls=catalog.link("evaluation", path, overview.evaluation.reports if overview.evaluation else ()),
+            origin=find_origin(catalog, path),
             summary=catalog.summarize_run(name) if has_files else None,
         )
 
     @router.get("/details")
     def show_details(name: str) -> str:
-        return render_run_details(RunDir(catalog.locate("run", name)), linked_name=name)
+        run = RunDir(catalog.locate("run", name))
+        evaluation = read_run_evaluation(run)
+        report_urls = catalog.link("evaluation", run.path, evaluation.reports if evaluation else ())
+        return render_run_details(run, report_urls, linked_name=name)
 
     @router.get("/outliers")
     def show_outliers(name: str) -> str:
@@ -133,20 +145,28 @@ def create_router(config: UiConfig, commands: CommandManager) -> APIRouter:
         paths = {name: catalog.locate("run", name) for name in _limit(names)}
         return render(
             "ui/views/compare.html.jinja",
-            summaries={name: catalog.summarize_run(name) for name in paths},
+            comparison=compare_results(catalog, list(paths)),
             differences=compare_runs(list(paths.values())),
         )
 
     @router.get("/sweep")
     def show_sweep(name: str) -> str:
         sweep = read_sweep(catalog, name)
-        runs = {trial.number: catalog.name(trial.run_dir) for trial in sweep.trials if trial.run_dir}
-        charted = [runs[trial.number] for trial in sweep.charted]
-        return render("ui/views/sweep.html.jinja", sweep=sweep, runs=runs, charted=charted)
+        runs = name_trials(catalog, sweep)
+        return render(
+            "ui/views/sweep.html.jinja",
+            sweep=sweep,
+            runs=runs,
+            urls=link_trials(catalog, sweep),
+            charted=[runs[trial.number] for trial in sweep.charted],
+            can_start=commands.can_start,
+        )
 
     @router.get("/evaluation")
     def show_evaluation(name: str) -> str:
-        return render(TEMPLATE, report=read_evaluation_report(catalog.locate("evaluation", name)))
+        path = catalog.locate("evaluation", name)
+        report = read_evaluation_report(path)
+        return render(TEMPLATE, report=report, run_urls=catalog.link("run", path, report.runs.values()))
 
     return router
 

@@ -1,19 +1,32 @@
 """Reads a sweep from its folder, even while it runs."""
 
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+
 from pydantic import TypeAdapter, ValidationError
 
 from raylm.config.metrics import infer_metric_mode
 from raylm.config.search_space import Space
-from raylm.errors import RunDirError
+from raylm.errors import RaylmError, RunDirError
 from raylm.storage.locks import is_locked
 from raylm.tuning.ranking import build_ranking
-from raylm.tuning.report import ListedSweep, list_sweep
-from raylm.tuning.sweep_dir import MARKER, SWEEP_FILE
+from raylm.tuning.report import ListedSweep, ListedTrial, list_sweep
+from raylm.tuning.sweep_dir import MARKER, SWEEP_FILE, SweepDir
 from raylm.tuning.sweep_file import read_sweep_file
-from raylm.tuning.trials import read_trials
-from raylm.ui.views.catalog import Catalog
+from raylm.tuning.trials import TRIALS_FOLDER, read_trials
+from raylm.ui.views.catalog import Catalog, format_url
 
 _SPACE = TypeAdapter(Space)
+
+
+@dataclass(frozen=True, slots=True)
+class TrialOrigin:
+    """Where a run stands in the sweep that trained it. `urls` has each trial's page, by number."""
+
+    sweep: ListedSweep
+    trial: ListedTrial
+    urls: dict[int, str]
 
 
 def read_sweep(catalog: Catalog, name: str) -> ListedSweep:
@@ -33,4 +46,25 @@ def read_sweep(catalog: Catalog, name: str) -> ListedSweep:
     except ValidationError:
         raise RunDirError(str(folder / SWEEP_FILE), "has an invalid space.", "Undo any edits to it.") from None
     ranking = build_ranking(trials, metric, mode, space)
-    return list_sweep(name, folder, trials, ranking, mode, is_running=is_locked(folder / MARKER))
+    return list_sweep(name, SweepDir(folder), trials, ranking, mode, is_running=is_locked(folder / MARKER))
+
+
+def name_trials(catalog: Catalog, sweep: ListedSweep) -> dict[int, str]:
+    """Returns the run name of each trial that has started, by number."""
+    return {trial.number: catalog.name(trial.run_dir) for trial in sweep.trials if trial.run_dir}
+
+
+def link_trials(catalog: Catalog, sweep: ListedSweep) -> dict[int, str]:
+    """Returns the page of each trial that has started, by number."""
+    return {number: format_url("run", name) for number, name in name_trials(catalog, sweep).items()}
+
+
+def find_origin(catalog: Catalog, run: Path) -> TrialOrigin | None:
+    """Returns a trial's sweep. Returns None for other runs, and if the sweep is damaged or outside the folder."""
+    if run.parent.name == TRIALS_FOLDER and (name := catalog.find("sweep", run.parent.parent)):
+        with suppress(RaylmError, OSError):
+            sweep = read_sweep(catalog, name)
+            for trial in sweep.trials:
+                if trial.run_dir == run:
+                    return TrialOrigin(sweep, trial, link_trials(catalog, sweep))
+    return None

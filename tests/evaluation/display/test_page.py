@@ -56,8 +56,11 @@ def test_the_command_in_a_report_adds_answers_to_it(
     for html in (report.read_text(), client.get("/views/details?name=my run").text):
         assert html.count(f"<h4>{tiny_model_dir.name}</h4>") == html.count("<h4>my_run</h4>") > 0
         assert command not in Page(html).text
-    (link,) = Page(report.read_text()).find("a")
-    assert "Evaluation of my_run" in (run / unquote(link["href"] or "")).read_text()
+    (link,) = {link["href"] for link in Page(report.read_text()).find("a")}
+    evaluation = run / unquote(link or "")
+    assert "Evaluation of my_run" in Page(evaluation.read_text()).text
+    (back,) = Page(evaluation.read_text()).find("a")
+    assert (evaluation.parent / unquote(back["href"] or "")).samefile(report)
     assert "held-out: loss" in Page(report.read_text()).text
 
     train(settings, ["resume=auto", f"max_steps={step + 1}"])

@@ -15,7 +15,7 @@ def test_an_unfinished_code_block_is_already_code(tmp_path: Path) -> None:
     client = TestClient(create_app(UiConfig(folder=str(tmp_path))))
     response = client.post("/chat/markdown", json={"text": "**a**\nb\n```\n  x < *y*"})
     assert response.headers["content-type"].startswith("text/html")
-    assert response.text.startswith("<p><strong>a</strong><br>\nb</p>\n<pre><code>  x &lt; *y*")
+    assert response.text.startswith("<p><strong>a</strong>\nb</p>\n<pre><code>  x &lt; *y*")
 
 
 @pytest.mark.parametrize(
@@ -47,3 +47,16 @@ def test_web_links_and_images_become_links(text: str) -> None:
 def test_arithmetic_and_code_keep_every_character(text: str) -> None:
     assert render_markdown(text) == f"<p>{text}</p>\n"
     assert render_markdown(f"**{text}**") == f"<p><strong>{text}</strong></p>\n"
+
+
+@pytest.mark.parametrize(
+    "text",
+    ["+", "-", "#", ">", "42.", "a\n=", "&lt;", '{\n\n    "a": "**b** <i>"', 'Here:\n{\n  "a": [\n    1\n  ]\n}'],
+)
+def test_short_answers_and_json_are_shown_as_written(text: str) -> None:
+    page = Page(render_markdown(text))
+    assert (page.tags, page.text) == ([("p", {})], f"{text}\n")
+
+
+def test_a_list_keeps_its_numbers() -> None:
+    assert Page(render_markdown("1. a\n5. b")).find("li") == [{"value": "1"}, {"value": "5"}]

@@ -25,6 +25,7 @@ from tests.ui.folders import write_run
 
 SYSTEM = '"><script>alert(1)</script>'
 MARKDOWN = "<b>a</b> ![b](https://a.example)\n```\nx = 1\n```"
+INDENTED = "**plain**\n  x"
 
 
 def test_only_runs_in_the_folder_that_have_a_model_are_offered(tmp_path: Path) -> None:
@@ -54,7 +55,7 @@ def write_models(folder: Path) -> None:
     export = shutil.copytree(base, write_run(folder / "runs/tuned", [1.0], {"model.path": str(base)}) / "export")
     tokenizer = AutoTokenizer.from_pretrained(base)
     prompt = f"<|im_start|>system\n{SYSTEM}<|im_end|>\n<|im_start|>user\n{{}}<|im_end|>\n<|im_start|>assistant\n"
-    for path, greeting, opening in ((base, "**plain**", ""), (export, MARKDOWN, "<think>")):
+    for path, greeting, opening in ((base, INDENTED, ""), (export, MARKDOWN, "<think>")):
         model = AutoModelForCausalLM.from_pretrained(path)
         replies = {prompt.format("hi"): f"{greeting}<|im_end|>", prompt.format("wait"): opening + "Z" * 50}
         memorize(model, tokenizer, replies)
@@ -68,7 +69,7 @@ def write_models(folder: Path) -> None:
 def send(page: Page, text: str) -> list[Any]:
     """Sends a message, and returns the contents of the messages that the run gets."""
     page.get_by_label("Message").fill(text)
-    with page.expect_request("**/chat/reply") as sent:
+    with page.expect_request("**/chat/reply?*") as sent:
         page.get_by_role("button", name="Send").click()
     return [message["content"] for message in sent.value.post_data_json["messages"]]
 
@@ -110,24 +111,39 @@ def test_two_models_stream_side_by_side_and_stop_in_a_browser(tmp_path: Path) ->
         assert responses.locator("strong").text_content() == "plain"
         assert responses.get_by_role("link").get_attribute("target") == "_blank"
         assert responses.locator("img, b").count() == 0
+        assert responses.nth(1).inner_text().strip() == "plain\n  x"
+
+        for _ in range(2):
+            page.get_by_role("button", name="Compare").click()
+        assert responses.count() == 2
+        page.get_by_label("Model", exact=True).select_option("base (base)")
+        assert responses.count() == 1
+        page.route("**/chat/reply?*", lambda route: route.abort())
+        assert send(page, "unheard") == [SYSTEM, "unheard"]
+        page.get_by_role("button", name="Send").wait_for()
+        page.unroute("**/chat/reply?*")
+        page.get_by_label("Model", exact=True).select_option("tuned")
+        request = {"model": "base (base)", "messages": [{"role": "user", "content": "hi"}]}
+        assert page.request.post(f"{url}/chat/reply?key=of-another-run", data=request).status == 404
+
         page.get_by_label("System prompt", exact=True).fill("Mine.")
         page.locator("input[type=file]").set_input_files({"name": "a.png", "mimeType": "image/png", "buffer": b"png"})
         image = {"type": "image_url", "image_url": {"url": "data:image/png;base64,cG5n"}}
         assert send(page, "look") == ["Mine.", "hi", MARKDOWN, [image, {"type": "text", "text": "look"}]]
-        assert "data:image/png" in page.get_by_role("alert").nth(1).inner_text()
+        page.get_by_role("alert").filter(has_text="data:image/png").nth(1).wait_for()
 
         page.reload()
         page.route("**/chat/markdown", lambda route: route.abort())
         page.get_by_role("button", name="Sampling").click()
         page.get_by_label("Max tokens").fill("12")
         send(page, "hi")
-        assert responses.nth(1).text_content() == "**plain**"
+        assert responses.nth(1).text_content() == INDENTED
         assert page.get_by_text("Cut off").count() == 1
         page.unroute("**/chat/markdown")
 
         page.reload()
         start_endless_replies(page)
         page.request.post(f"{url}/commands/chat/stop")  # as from another tab, which keeps this one's conversation
-        page.locator("#command-chat").wait_for(state="hidden")
+        page.get_by_text("No model is loaded.").wait_for()
         page.get_by_text("closed before the response finished").nth(1).wait_for()
         assert find_workers(tmp_path) == []

@@ -14,6 +14,7 @@ from raylm.runs.run_dir import RunDir
 from raylm.trainer.supervisor import TrialReport
 from raylm.tuning.ranking import build_ranking
 from raylm.tuning.report import write_sweep_report
+from raylm.tuning.sweep_dir import SweepDir
 from raylm.tuning.trials import Trial, locate_trial, write_trial
 from tests.support.history import write_metrics
 from tests.support.ports import free_port
@@ -104,7 +105,7 @@ def test_a_sweep_has_a_line_for_each_optimizer_in_its_report_and_in_the_ui(tmp_p
         write_trial(folder, trials[-1])
     (folder / "sweep.yaml").write_text("metric: eval/loss\n")
     (folder / ".raylm-sweep").touch()
-    report = write_sweep_report(folder, trials, build_ranking(trials, "eval/loss", "min", {}), "min")
+    report = write_sweep_report(SweepDir(folder), trials, build_ranking(trials, "eval/loss", "min", {}), "min")
     with raylm.serve_ui(tmp_path, {"port": free_port()}) as ui, open_page() as page:
         page.goto(ui.login_url)
         page.get_by_role("link", name="sweep").click()

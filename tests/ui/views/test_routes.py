@@ -11,6 +11,7 @@ import raylm
 from raylm.config.ui import UiConfig
 from raylm.data.duplicates.search import DuplicateExample, NearDuplicates
 from raylm.models.files.export_record import RECORD_FILE, ExportRecord
+from raylm.reports.run_report import write_run_report
 from raylm.runs.checkpoints.layout import META_FILE, CheckpointMeta, format_checkpoint_name
 from raylm.runs.events import (
     Message,
@@ -21,6 +22,9 @@ from raylm.runs.events import (
 from raylm.runs.run_dir import MARKER, RunDir
 from raylm.storage.locks import lock_file
 from raylm.trainer.supervisor import TrialReport
+from raylm.tuning.ranking import build_ranking
+from raylm.tuning.report import write_sweep_report
+from raylm.tuning.sweep_dir import SweepDir
 from raylm.tuning.trials import Trial, write_trial
 from raylm.ui.app import create_app
 from tests.evaluation.support import store_duplicates
@@ -28,6 +32,7 @@ from tests.reports.pages.parsing import NASTY, Page
 from tests.support.history import write_end, write_metrics
 from tests.ui.commands.support import write_exported_run
 from tests.ui.folders import write_run
+from tests.ui.views.support import write_evaluation, write_sweep
 
 
 @pytest.fixture
@@ -140,7 +145,8 @@ def test_step_0_is_never_the_result_of_a_stopped_run(client: TestClient, folder:
     write_metrics(run, 0, {"eval/loss": 9})
     for step in range(1, 5):
         write_metrics(run, step, {"train/loss": 9 - step})
-    assert list_runs(client)["run"][1] == show(client, "compare", run="run").rows()["result"][0] == "loss 5.5"
+    assert list_runs(client)["run"][1] == "loss 5.5"
+    assert "loss 5.5" in show(client, "compare", run="run").text
     rows = show(client, "run", name="run").rows()
     assert {label: value for label, value in rows.items() if "loss" in label} == {
         "validation loss before training": ["9"],
@@ -200,8 +206,6 @@ def test_a_comparison_has_the_settings_that_differ(client: TestClient, folder: P
     page = show(client, "compare", run=["a&b", "c #1"])
     assert page.tables[0] == [
         ["run", "a&b", "c #1"],
-        ["result", "loss 2", "loss 1"],
-        ["step", "1", "1"],
         ["optimizer.learning_rate", "0.001", "0.0001"],
         ["lora.rank", "16", "8"],
     ]
@@ -214,8 +218,16 @@ def test_lora_settings_are_only_compared_between_lora_runs(client: TestClient, f
     write_run(folder / "full", [1], {"training.method": "full", "optimizer.learning_rate": 2e-5, "data.shuffle": False})
     write_run(folder / "lora", [1], {"training.method": "lora"})
     write_run(folder / "dora", [1], {"training.method": "lora", "lora.use_dora": True})
-    settings = list(show(client, "compare", run=["full", "lora", "dora"]).rows())[3:]
+    settings = list(show(client, "compare", run=["full", "lora", "dora"]).rows())[1:]
     assert settings == ["training.method", "optimizer.learning_rate", "lora.rank", "lora.use_dora", "data.shuffle"]
+
+
+def test_a_missing_validation_set_is_the_one_that_is_not_set(client: TestClient, folder: Path) -> None:
+    write_run(folder / "with", [1], {"data.eval": "/held.jsonl"})
+    write_run(folder / "without", [1])
+    rows = show(client, "compare", run=["with", "without"]).rows()
+    assert rows["data.eval.0.path"] == ["/held.jsonl", "not set"]
+    assert "data.eval" not in rows
 
 
 def test_a_sweep_shows_its_trials_while_it_runs(client: TestClient, folder: Path) -> None:
@@ -233,8 +245,39 @@ def test_a_sweep_shows_its_trials_while_it_runs(client: TestClient, folder: Path
             ["trial 0", "stopped", "0.5", "4", "8", NASTY],
         ]
         listed = show(client, "runs").rows()
-    assert listed["sweeps/rates"] == ["running 1 running, 1 stopped", "eval/accuracy 0.75"]
+    assert listed["sweeps/rates"] == ["running 1 running, 1 stopped", "eval/accuracy 0.75", ""]
     assert "" not in listed  # the trials are not among the runs
+
+
+def test_a_sweep_only_has_a_winner_and_advice_once_it_has_ended(client: TestClient, folder: Path) -> None:
+    sweep = folder / "rates"
+    trials = write_sweep(sweep, [2.0, 1.0])
+    with lock_file(sweep / ".raylm-sweep"):
+        text = show(client, "sweep", name="rates").text
+        assert "trial 1 leads" in text
+        assert "Try higher" not in text
+        assert "raylm serve" not in text
+    write_run_report(RunDir(sweep / "trials/0001"))
+    report = Page(
+        write_sweep_report(SweepDir(sweep), trials, build_ranking(trials, "eval/loss", "min", {}), "min").read_text()
+    )
+    assert {link["href"] for link in report.find("a")} == {"trials/0001/report.html"}
+    for page in (report, show(client, "sweep", name="rates")):
+        for text in ("winner trial 1", f"{sweep}/best.yaml", f"raylm serve {sweep}", "Try higher"):
+            assert text in page.text
+    assert [button["data-post"] for button in show(client, "chat").find("button")] == [
+        "commands/chat/start?run=rates%2Ftrials%2F0001"
+    ]
+    (sweep / "trials/0000/trial.json").write_text("damaged")
+    assert "of the sweep" not in show(client, "run", name="rates/trials/0001").text
+
+
+def test_an_evaluation_only_links_to_a_run_in_the_folder(client: TestClient, folder: Path) -> None:
+    run = write_run(folder.parent / "elsewhere", [1])
+    report = write_evaluation(run, folder / "evals")
+    assert show(client, "evaluation", name=report.relative_to(folder).as_posix()).find("a") == []
+    (link,) = Page((report / "report.html").read_text()).find("a")
+    assert (report / str(link["href"])).samefile(run / "report.html")
 
 
 def test_an_evaluation_shows_verdicts_and_completions(client: TestClient, folder: Path) -> None:
