@@ -68,7 +68,7 @@ CHANGES: list[Change] = [
     Removed("run evaluation", "report"),
     Added("evaluation report", "files", was={}),
     Added("evaluation report", "time", was=None),
-    Added("evaluation report", "runs", was={}),
     Added("settings", "metrics.log_model", was=False),
+    Added("evaluation report", "runs", was={}),
 ]
 """An entry's `kind` is the name of a `Stored` type, or `settings` for training settings wherever they're stored."""

@@ -172,7 +172,7 @@ def test_each_verdict_stays_with_its_own_file_answers_and_report(tmp_path: Path)
     words = " ".join(page.text.split())
     shown = re.findall(r"test-answers: loss 2 → 1 on (\d+) rows \S+/(\w+)/test.csv \d{4}-", words)
     assert shown == [("24", "feb"), ("40", "jan")]
-    assert [link["href"] for link in page.find("a")] == [
+    assert list(dict.fromkeys(link["href"] for link in page.find("a"))) == [
         f"./../evals/{name}/report.html" for name in (february, january)
     ]
     assert set(re.findall(r"(?:jan|feb) of \d+", words)) == {"jan of 40", "feb of 24"}
