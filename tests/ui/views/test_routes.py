@@ -260,8 +260,6 @@ def test_a_sweep_only_has_a_winner_and_advice_once_it_has_ended(client: TestClie
     write_run_report(RunDir(sweep / "trials/0001"))
     ranking = build_ranking(trials, "eval/loss", "min", {})
     report = Page(write_sweep_report(SweepDir(sweep), trials, ranking, "min").read_text())
-        write_sweep_report(SweepDir(sweep), trials, build_ranking(trials, "eval/loss", "min", {}), "min").read_text()
-    )
     assert {link["href"] for link in report.find("a")} == {"trials/0001/report.html"}
     for page in (report, show(client, "sweep", name="rates")):
         for text in ("winner trial 1", f"{sweep}/best.yaml", f"raylm serve {sweep}", "Try higher"):
