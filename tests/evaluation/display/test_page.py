@@ -15,10 +15,12 @@ from raylm.cli.entry import main
 from raylm.config.evaluation import ComparisonConfig, EvaluateConfig
 from raylm.config.ui import UiConfig
 from raylm.data.detection.resolve import SourceFile
+from raylm.data.duplicates.search import DuplicateExample
 from raylm.evaluation.comparison.report import TaskResult
 from raylm.evaluation.comparison.statistics import Estimate
+from raylm.evaluation.comparison.table import format_metric
 from raylm.evaluation.comparison.verdicts import Verdict
-from raylm.evaluation.display.page import add_evaluation_to_run
+from raylm.evaluation.display.page import EvaluationReport, add_evaluation_to_run
 from raylm.evaluation.questions.jobs import Job
 from raylm.evaluation.results import write_results
 from raylm.evaluation.run import compare_folders
@@ -244,3 +246,13 @@ def test_an_unwritable_report_only_warns(tmp_path: Path, caplog: pytest.LogCaptu
     (run / "report.html").mkdir()
     add_answers_to_run(EvaluateConfig(model="run"), describe_export(run), ANSWERS)
     assert "report.html" in caplog.text
+
+
+def test_a_datasets_near_duplicates_are_shown_once() -> None:
+    examples = [DuplicateExample("a.csv: line 2", "my orders", "a.csv: line 9", "my order")]
+    report = EvaluationReport(["run"], [], [], [], {}, {"test": examples, "test-answers": examples})
+    assert report.duplicates_by_dataset == {"test": examples}
+
+
+def test_a_large_perplexity_has_no_exponent() -> None:
+    assert format_metric("perplexity", -10880.4, sign="+") == "-10,880"

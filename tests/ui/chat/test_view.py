@@ -135,7 +135,7 @@ def test_two_models_stream_side_by_side_and_stop_in_a_browser(tmp_path: Path) ->
         page.reload()
         page.route("**/chat/markdown", lambda route: route.abort())
         page.get_by_role("button", name="Sampling").click()
-        page.get_by_label("Max tokens").fill("12")
+        page.get_by_label("Max tokens").fill("16")
         send(page, "hi")
         assert responses.nth(1).text_content() == INDENTED
         assert page.get_by_text("Cut off").count() == 1
