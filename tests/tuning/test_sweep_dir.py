@@ -18,6 +18,9 @@ from raylm.runs.resolve import resolve_model
 from raylm.runs.storage import check_ownership, open_existing_run
 from raylm.storage.filesystem import join_url
 from raylm.storage.paths import parse_path
+from raylm.trainer.supervisor import TrialReport
+from raylm.tuning.ranking import build_ranking
+from raylm.tuning.report import write_sweep_report
 from raylm.tuning.results import finish_sweep, prune_trials
 from raylm.tuning.run import choose_output
 from raylm.tuning.sweep_dir import SweepDir
@@ -118,3 +121,14 @@ def test_a_sweep_in_a_bucket_resumes_without_its_working_copy(
     assert derive_model_name(join_url(uri, "best")) == "one"
     assert raylm.export(join_url(uri, "best")).export_dir == result.export_dir
     assert not list((tmp_path / "cache").rglob("step-*/*.safetensors"))
+
+
+def test_a_report_names_the_winner_in_a_bucket(bucket: Any) -> None:
+    bucket.put_object(Key="sweeps/one/best", Body=b"trials/0000")
+    bucket.put_object(Key="sweeps/one/trials/0000/export/config.json", Body=b"{}")
+    sweep_dir = SweepDir.locate(URI)
+    sweep_dir.path.mkdir(parents=True)
+    trials = [Trial(0, {RATE: 0.1}, "finished", reports=[TrialReport(1, 2.0)])]
+    html = write_sweep_report(sweep_dir, trials, build_ranking(trials, "eval/loss", "min", {}), "min").read_text()
+    assert f"<code>{URI}/best.yaml</code>" in html
+    assert f"<code>raylm serve {URI}</code>" in html
