@@ -79,5 +79,6 @@ CHANGES: list[Change] = [
     Added("job", "request.validation_layout", was=None),
     Added("job", "request.skip_bad_rows", was=False),
     Widened("job", "request.format"),
+    Added("evaluation report", "runs", was={}),
 ]
 """An entry's `kind` is the name of a `Stored` type, or `settings` for training settings wherever they're stored."""

@@ -15,10 +15,12 @@ from raylm.cli.entry import main
 from raylm.config.evaluation import ComparisonConfig, EvaluateConfig
 from raylm.config.ui import UiConfig
 from raylm.data.detection.resolve import SourceFile
+from raylm.data.duplicates.search import DuplicateExample
 from raylm.evaluation.comparison.report import TaskResult
 from raylm.evaluation.comparison.statistics import Estimate
+from raylm.evaluation.comparison.table import format_metric
 from raylm.evaluation.comparison.verdicts import Verdict
-from raylm.evaluation.display.page import add_evaluation_to_run
+from raylm.evaluation.display.page import EvaluationReport, add_evaluation_to_run
 from raylm.evaluation.questions.jobs import Job
 from raylm.evaluation.results import write_results
 from raylm.evaluation.run import compare_folders
@@ -56,8 +58,11 @@ def test_the_command_in_a_report_adds_answers_to_it(
     for html in (report.read_text(), client.get("/views/details?name=my run").text):
         assert html.count(f"<h4>{tiny_model_dir.name}</h4>") == html.count("<h4>my_run</h4>") > 0
         assert command not in Page(html).text
-    (link,) = Page(report.read_text()).find("a")
-    assert "Evaluation of my_run" in (run / unquote(link["href"] or "")).read_text()
+    (link,) = {link["href"] for link in Page(report.read_text()).find("a")}
+    evaluation = run / unquote(link or "")
+    assert "Evaluation of my_run" in Page(evaluation.read_text()).text
+    (back,) = Page(evaluation.read_text()).find("a")
+    assert (evaluation.parent / unquote(back["href"] or "")).samefile(report)
     assert "held-out: loss" in Page(report.read_text()).text
 
     train(settings, ["resume=auto", f"max_steps={step + 1}"])
@@ -169,7 +174,7 @@ def test_each_verdict_stays_with_its_own_file_answers_and_report(tmp_path: Path)
     words = " ".join(page.text.split())
     shown = re.findall(r"test-answers: loss 2 → 1 on (\d+) rows \S+/(\w+)/test.csv \d{4}-", words)
     assert shown == [("24", "feb"), ("40", "jan")]
-    assert [link["href"] for link in page.find("a")] == [
+    assert list(dict.fromkeys(link["href"] for link in page.find("a"))) == [
         f"./../evals/{name}/report.html" for name in (february, january)
     ]
     assert set(re.findall(r"(?:jan|feb) of \d+", words)) == {"jan of 40", "feb of 24"}
@@ -241,3 +246,13 @@ def test_an_unwritable_report_only_warns(tmp_path: Path, caplog: pytest.LogCaptu
     (run / "report.html").mkdir()
     add_answers_to_run(EvaluateConfig(model="run"), describe_export(run), ANSWERS)
     assert "report.html" in caplog.text
+
+
+def test_a_datasets_near_duplicates_are_shown_once() -> None:
+    examples = [DuplicateExample("a.csv: line 2", "my orders", "a.csv: line 9", "my order")]
+    report = EvaluationReport(["run"], [], [], [], {}, {"test": examples, "test-answers": examples})
+    assert report.duplicates_by_dataset == {"test": examples}
+
+
+def test_a_large_perplexity_has_no_exponent() -> None:
+    assert format_metric("perplexity", -10880.4, sign="+") == "-10,880"
