@@ -17,6 +17,7 @@ SCRIPTS = [path for folder in ("jobs", "serve", "tune", "benchmarks") for path i
 SOURCES = {path: (ROOT / path).read_text() for path in [*FILES, *(path.relative_to(ROOT) for path in SCRIPTS)]}
 MODEL_COPIES = {
     Path("raylm/config/base.py"): ["self"],
+    Path("raylm/ui/new_run/routes.py"): ["request"],
 }
 """What may be copied with pydantic's unchecked method: `replace` itself, and models that aren't configs."""
 
