@@ -1,5 +1,7 @@
 """The configuration reference and suggestions for unknown settings."""
 
+import re
+import textwrap
 from pathlib import Path
 
 import pytest
@@ -10,6 +12,8 @@ from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError
 
 PAGE = Path(__file__).parents[2] / "docs" / "configuration.md"
+MIN_SHARED = 3
+"""Fewer shared settings are easier to read in place than behind a link."""
 
 
 def reference() -> str:
@@ -20,19 +24,43 @@ def reference() -> str:
         "This page lists every setting by command. Pass them as `key=value`, such as `lora.rank=32`, or in YAML for",
         "commands that take a configuration file. To look one up in your terminal, run `raylm config explain KEY`.",
     ]
+    printed: dict[str, tuple[str, dict[str, str]]] = {}
     for command, kind in COMMAND_CONFIGS.items():
         lines += ["", f"## `raylm {command}`"]
-        sections: dict[str, list[str]] = {}
-        for setting in iter_settings(kind):
-            parent, _, name = setting.key.rpartition(".")
-            cells = (f"`{name}`", setting.type, f"`{setting.default}`" if setting.default else "required", setting.text)
-            if setting.type != "section":
-                row = " | ".join(cell.replace("|", "\\|") for cell in cells)
-                sections.setdefault(parent, []).append(f"| {row} |")
-        for section, rows in sections.items():
-            title = [f"### `{section}`", ""] if section else []
-            lines += ["", *title, "| setting | type | default | description |", "|---|---|---|---|", *rows]
+        for section, rows in list_rows(kind).items():
+            title = section or f"raylm {command}"
+            lines += ["", f"### `{section}`"] if section else []
+            own, references = refer_to_shared(rows, printed)
+            if own:
+                lines += ["", "| setting | type | default | description |", "|---|---|---|---|", *own.values()]
+            for sentence in references:
+                lines += ["", textwrap.fill(sentence, 120, break_on_hyphens=False)]
+            printed.setdefault(re.sub(r"[^\w-]", "", title.replace(" ", "-")), (title, own))
     return "\n".join(lines) + "\n"
+
+
+def list_rows(kind: type) -> dict[str, dict[str, str]]:
+    """Returns section -> setting -> its row in the table."""
+    sections: dict[str, dict[str, str]] = {}
+    for setting in iter_settings(kind):
+        parent, _, name = setting.key.rpartition(".")
+        cells = (f"`{name}`", setting.type, f"`{setting.default}`" if setting.default else "required", setting.text)
+        if setting.type != "section":
+            row = " | ".join(cell.replace("|", "\\|") for cell in cells)
+            sections.setdefault(parent, {})[name] = f"| {row} |"
+    return sections
+
+
+def refer_to_shared(rows: dict[str, str], printed: dict) -> tuple[dict[str, str], list[str]]:
+    """Returns the rows to print, and sentences that link the others to the earlier tables that have them."""
+    sentences = []
+    for anchor, (title, earlier) in printed.items():
+        shared = [name for name, row in rows.items() if earlier.get(name) == row]
+        if len(shared) >= MIN_SHARED:
+            names = ", ".join(f"`{name}`" for name in shared)
+            sentences.append(f"Shared with [`{title}`](#{anchor}): {names}.")
+            rows = {name: row for name, row in rows.items() if name not in shared}
+    return rows, sentences
 
 
 def test_the_page_is_current(request: pytest.FixtureRequest) -> None:
