@@ -8,6 +8,8 @@ step is not timed. Loss, reward margin and gradient norm are compared at every s
 the run. The last line of stdout is one JSON object.
 
     python benchmarks/alignment_vs_trl.py [--objective dpo|ipo|reward] [--rounds 3] [--steps 2] [--pairs 8]
+
+With `--keep-memory`, both sides keep freed memory, as PyTorch does on a GPU, so TRL doesn't lose time to allocation.
 """
 
 import argparse

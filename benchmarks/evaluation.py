@@ -10,6 +10,9 @@ Transformers' `generate` on one batch. The target is at most 1.2 times as long. 
     python benchmarks/evaluation.py --data DIR [--task arc_easy] [--rows 500] [--rounds 3] [--model MODEL]
 
 DIR has the multiple-choice files of mosaicml/llm-foundry. Needs lm-eval, which is in the extra `harness`.
+
+raylm computes a question once for all its choices, without padding, and logits only for the choices. That only saves
+time on a fully used device, and short questions with a small model don't fill a GPU.
 """
 
 import argparse

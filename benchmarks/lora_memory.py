@@ -6,6 +6,10 @@ It repeats one of whole_command.py's commands, and needs no peer installed. Ever
 whole_command.py stored for LMFlow, so the times only mean something on the same machine.
 
 The last line of stdout is one JSON object.
+
+raylm keeps rows whole, so its largest pass has 890 tokens to LMFlow's 641. On any device, it holds one copy of the
+logits, and its LoRA layers make fewer temporary tensors. That matters more on a CPU, where freed tensors leave gaps in
+the heap.
 """
 
 import argparse

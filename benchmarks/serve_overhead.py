@@ -5,6 +5,8 @@ starts once, with the settings in serve_startup.py. They then take turns (rounds
 because even an idle Ray slows down a CPU engine. The last line of stdout is one JSON object.
 
     python benchmarks/serve_overhead.py [--models smollm2 tiny] [--rounds 3] [--ray-llm]
+
+raylm adds a proxy and admission control in front of the engine, but sends fewer, longer chunks under load.
 """
 
 import argparse

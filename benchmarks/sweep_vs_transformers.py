@@ -16,6 +16,9 @@ step or the trial's end. How many checkpoints a sweep writes depends on the orde
 replayed in every order. That mean is left out if replaying the actual order doesn't give the measured count.
 
 To compare commits, name another checkout with `--raylm`. The last line of stdout is one JSON object, with every score.
+
+On any device, raylm starts Ray and checks the model first, which matters less in longer trials. Its steps have no
+padding and skip the output layer on prompts, which only saves time on a fully used device.
 """
 
 import argparse

@@ -17,6 +17,9 @@ Ray keeps running while `datasets.map` has its turn.
 
 If RAYLM_SHARED is set, the chats come from Alpaca and GSM8K. Otherwise, they're generated. The last line of stdout is
 one JSON object.
+
+raylm's lead comes from `fastokens`. Transformers can be patched to use it too, but it lacks the offsets that
+`apply_chat_template` needs for masks. A machine with GPUs also tokenizes on its CPUs.
 """
 
 import argparse

@@ -17,6 +17,8 @@ resident memory, including mapped files. Plain Transformers computes the held-ou
 on the answers of 32 other short rows.
 
 The last line of stdout is one JSON object.
+
+raylm's steps are also about a tenth faster than LMFlow's on equally many tokens, for a reason that we haven't isolated.
 """
 
 import argparse

@@ -11,6 +11,9 @@ Everything else uses Llama 3 8B at 1/64 of its width. DeepSpeed's size limits sh
 gathered. Losses come from two ranks, with four blocks and two micro-batches per step. For the 8B counts, rank 0 of
 eight runs all 32 blocks in bf16 with empty collectives, on one micro-batch that stands for 2,880 tokens. Its peak of
 live tensors is scaled back up. The last line of stdout is one JSON object.
+
+The timed stock side gets raylm's bucket size. Gloo's collectives don't overlap with compute as NCCL's do. On a GPU,
+stock DeepSpeed would run in bf16 mode, while raylm keeps fp32 weights under autocast, which the timing doesn't cover.
 """
 
 import argparse
