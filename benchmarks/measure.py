@@ -1,4 +1,4 @@
-"""Runs benchmarks, and writes docs/benchmarks.md and its chart from their results.
+"""Runs benchmarks, and writes docs/benchmarks.md and its chart from their results and page.md.jinja.
 
     python benchmarks/measure.py                        all that have no result for their arguments in RUNS
     python benchmarks/measure.py tokenizing gpu_fit     these; the page keeps the results of the others
@@ -23,18 +23,22 @@ Without it, the scripts of OPTIONAL_DATA can be run directly, on generated data.
 """
 
 import argparse
-import ast
 import json
 import os
 import platform
+import re
 import statistics
 import subprocess
 import sys
 import time
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from datetime import date
+from functools import partial
 from pathlib import Path
 from typing import Any
+
+import jinja2
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 from benchmarks.charts import Comparison, Outcome, draw_comparisons
@@ -44,6 +48,7 @@ from raylm.utils.cores import count_cores
 ROOT = Path(__file__).parents[1]
 RESULTS = ROOT / "benchmarks/results"
 PAGE = ROOT / "docs/benchmarks.md"
+TEMPLATE = ROOT / "benchmarks/page.md.jinja"
 CHART = ROOT / "docs/images/benchmarks.svg"
 DATA = os.environ.get("RAYLM_SHARED", "")
 RUNS = {
@@ -73,63 +78,14 @@ RUNS = {
     "gpu_estimate": "",
     "data_pipeline": "",
 }
-"""Arguments of each script, in the order of the page. DATA is the folder in RAYLM_SHARED."""
+"""Arguments of each script. DATA is the folder in RAYLM_SHARED."""
 OPTIONAL_DATA = ("alignment_vs_trl", "lisa_memory", "tokenizing")
 """Scripts that invent their data without RAYLM_SHARED. The page has only their results on real data."""
 MARGIN = 1.05
 """Without it, equal sides would have a winner in a quarter of all comparisons of three rounds."""
-INTRODUCTION = """\
-# Benchmarks
 
-![raylm's advantage or disadvantage in each comparison, on a log scale](images/benchmarks.svg)
-
-Dots are medians, lines span the rounds, and gray means too close to call. Times and memory are inverted, so 2\u00d7
-means twice as fast or half the memory. The first rows leave out Ray Train, whose slower start
-[cancels the lead over LMFlow](comparison.md#from-the-command-to-a-model).
-
-These benchmarks ran on CPUs with small models, so compare the ratios rather than the absolute speeds. `make bench`
-regenerates this page, and `make bench-gpu` measures your own GPU.
-
-## Comparisons
-
-Each comparison runs three rounds, alternating which side goes first, and reports medians. Training steps use the
-default precision, and the other comparisons use fp32. The ratio is raylm's number divided by the other side's, and a
-winner has to be at least 5% better in every round. "CPU-specific" says whether the difference would disappear on a
-GPU. It comes from reading both sides' code, not from a measurement.
-"""
-REAL_SIZE = """## At real size
-
-`benchmarks/real_size.py CASE` runs whole commands once, and stores [each phase](../benchmarks/results/real_size). The
-1.7B cases train, evaluate and serve SmolLM2 on Banking77 at the default rates. The 8B case has random weights, and
-takes two steps with a kill in between before it exports and chats.
-"""
-GPU_ESTIMATE = """## On a GPU: an estimate
-
-**These numbers are estimates, not measurements.** They compare Llama 3 8B on H100s with a bf16 model that uses Liger,
-as in a tuned TRL run. raylm's side has the strategy and gradient checkpointing that it chooses by default. Above 1,
-raylm is faster. [Details](#gpu_estimatepy)
-
-| raylm | compared with | estimated speed | when compiled, as long runs are |
-|---|---|---|---|
-| LoRA on one GPU | Liger with fused adapters like Unsloth's, not recomputing | 0.82 | 0.96 |
-| full fine-tuning on eight GPUs, with the default ZeRO-3 | Liger, recomputing | 1.10 | can't compile |
-| the same with `strategy=fsdp` | Liger, recomputing | 1.10 | 1.22 |
-
-The lead in full fine-tuning comes from storing activations. If Liger stores them too, 1.10 becomes 0.88 and 1.22
-becomes 0.98, and if both sides recompute, it's 0.88. An unsharded run that recomputes gets 0.71, because raylm keeps
-trained weights in fp32 and has to convert them. In bf16, most small updates would be rounded away.
-
-The times come from counting the FLOPs and bytes of the 32 decoder blocks for 2,048 tokens, assuming 700 TFLOP/s and
-2.8 TB/s for the H100, and 150 TFLOP/s and 0.9 TB/s for the RTX 4090. They leave out attention scores, the loss, the
-optimizer, kernel launches, and sharding's copies and communication. Compiled blocks are counted as one graph, from the
-kernels that Inductor schedules for a CPU.
-"""
-DETAILS = """\
-## All results
-
-Each section is a script in `benchmarks/`, whose docstring describes the method. Results without a range mostly come
-from one short round, so they're noisy.
-"""
+Rounds = dict[str, dict[str, list[float]]]
+"""Quantity -> side -> one number per round."""
 
 
 def measure(name: str, commit: str, cases: Sequence[str] = (), options: Sequence[str] = ()) -> bool:
@@ -192,7 +148,7 @@ def current_commit() -> str:
 
 
 def stored_results() -> dict[str, dict[str, Any]]:
-    """Returns the last result of each script that has one, in the order of the page."""
+    """Returns the last result of each script that has one."""
     files = {name: RESULTS / f"{name}.json" for name in RUNS}
     return {name: json.loads(file.read_text()) for name, file in files.items() if file.is_file()}
 
@@ -214,18 +170,57 @@ def machine() -> str:
 
 
 def page() -> str:
-    """Returns the text of docs/benchmarks.md: the comparisons of HEADLINES, and then the result of each script."""
-    results = stored_results()
-    parts = [INTRODUCTION, *describe_headlines(results), *describe_real_size(), GPU_ESTIMATE, DETAILS]
-    if missing := [f"`{name}.py`" for name in RUNS if name not in results]:
-        parts.append(f"Not measured yet: {', '.join(missing)}.\n")
-    for name, stored in results.items():
-        script = ast.get_docstring(ast.parse((ROOT / f"benchmarks/{name}.py").read_text())) or ""
-        origin = "Measured on commit {commit}, {date}, {machine}.".format(**stored)
-        arguments = f" Arguments: `{stored['arguments']}`" if stored["arguments"] else ""
-        parts.append(f"### {name}.py\n\n{script.splitlines()[0]} {origin}{arguments}\n")
-        parts += ["\n".join(table) + "\n" for table in tables(stored["result"])]
-    return "\n".join(parts)
+    """Returns the text of docs/benchmarks.md. A section that is headed by a script's name gets that script's result."""
+    jinja = jinja2.Environment(undefined=jinja2.StrictUndefined, trim_blocks=True, finalize=shown)
+    jinja.filters["hardware"] = shorten_machine
+    real_size = {
+        file.stem: json.loads(file.read_text())["summary"] for file in sorted(RESULTS.glob("real_size/*.json"))
+    }
+    sections = []
+    for text in re.split(r"(?m)^(?=#)", TEMPLATE.read_text())[1:]:
+        template = jinja.from_string(text)
+        script = re.match(r"### (\w+)\.py", text)
+        section = describe_script(script[1], template) if script else template.render(real_size=real_size)
+        sections.append(section.strip() + "\n")
+    return "\n".join(sections)
+
+
+def describe_script(name: str, template: jinja2.Template) -> str:
+    """Returns a script's section, which ends with its command, its hardware and a link to its result."""
+    try:
+        stored = stored_results()[name]
+        rounds = stored["result"].get("rounds", {})
+        text = template.render(
+            result=stored["result"],
+            median=partial(find_median, name, rounds),
+            speed=partial(format_speed, name, rounds),
+        )
+    except (KeyError, jinja2.UndefinedError):  # A script leaves out a peer that isn't installed.
+        return f"### {name}.py\n\nNot measured yet."
+    link = f"[results](../benchmarks/results/{name}.json)"
+    return f"{text.strip()}\n\n`make bench ARGS={name}` · {shorten_machine(stored['machine'])} · {link}"
+
+
+def shorten_machine(name: str) -> str:
+    """Returns a machine's description without the filler in Intel's model names."""
+    return re.sub(r"\(R\)| Processor( @)?", "", name)
+
+
+def find_headline(script: str) -> Headline:
+    """Returns a script's first comparison."""
+    return next(headline for headline in HEADLINES if headline.script == script)
+
+
+def find_median(script: str, rounds: Rounds, quantity: str, side: str = "") -> float:
+    """Returns a side's median, by default ours."""
+    return statistics.median(rounds[quantity][side or find_headline(script).ours])
+
+
+def format_speed(script: str, rounds: Rounds, quantity: str, ours: str = "") -> str:
+    """Returns how many times better our side was, as the median and the range of the rounds."""
+    headline = find_headline(script)
+    advantages = list_advantages(replace(headline, ours=ours or headline.ours), rounds[quantity])
+    return f"{statistics.median(advantages):.2f}\u00d7 ({min(advantages):.2f} to {max(advantages):.2f})"
 
 
 def chart() -> str:
@@ -245,7 +240,7 @@ def is_measured(headline: Headline, results: dict[str, dict[str, Any]]) -> bool:
     return headline.quantity in results[headline.script]["result"].get("rounds", {})
 
 
-def list_comparisons(headline: Headline, quantities: dict[str, dict[str, list[float]]]) -> list[Comparison]:
+def list_comparisons(headline: Headline, quantities: Rounds) -> list[Comparison]:
     """Returns a row for the headline's quantity on every workload, since its own may be the most favorable one.
 
     A quantity's name has the workload after a comma, as in `conversations/s, agents`.
@@ -258,42 +253,6 @@ def list_comparisons(headline: Headline, quantities: dict[str, dict[str, list[fl
             advantages = list_advantages(headline, rounds)
             rows.append(Comparison(title=title, quantity=quantity, advantages=advantages, outcome=judge(advantages)))
     return rows
-
-
-def describe_real_size() -> list[str]:
-    """Returns the section on real_size.py, whose cases are too long for RUNS and store their own results."""
-    results = {file.stem: json.loads(file.read_text()) for file in sorted(RESULTS.glob("real_size/*.json"))}
-    cases = {name: {**result["summary"], "date": result["date"]} for name, result in results.items()}
-    return ["\n".join([REAL_SIZE, *table, ""]) for table in tables(cases)]
-
-
-def describe_headlines(results: dict[str, dict[str, Any]]) -> list[str]:
-    """Returns the table of the comparisons, and a note on each."""
-    table = "| | model and data | measured | raylm | compared with | ratio (range) | winner | CPU-specific | date |\n"
-    table += "|---" * 9 + "|\n"
-    notes = []
-    for headline in HEADLINES:
-        cells = ["", headline.other, "not measured yet", ""]
-        measured_on = ""
-        if is_measured(headline, results):
-            stored = results[headline.script]
-            cells = compare_sides(headline, stored["result"]["rounds"][headline.quantity])
-            measured_on = stored["date"]
-        row = [headline.title, headline.workload, headline.quantity, *cells, headline.depends_on_cpu, measured_on]
-        table += f"| {' | '.join(row)} |\n"
-        link = f" [Details](#{headline.script}py)" if headline.script in results else ""
-        notes.append(f"- **{headline.title}.** {headline.measured} {headline.reason}{link}\n")
-    return [table, "".join(notes)]
-
-
-def compare_sides(headline: Headline, rounds: dict[str, list[float]]) -> list[str]:
-    """Returns the cells of both medians, their ratio and the winner."""
-    ours = rounds[headline.ours]
-    other = rounds[headline.other]
-    winners = {"better": headline.ours, "worse": headline.other, "too close to call": "cannot tell"}
-    winner = winners[judge(list_advantages(headline, rounds))]
-    medians = [shown(statistics.median(ours)), f"{headline.other}: {shown(statistics.median(other))}"]
-    return [*medians, format_range(list_ratios(headline, rounds)), winner]
 
 
 def judge(advantages: Sequence[float]) -> Outcome:
@@ -316,16 +275,8 @@ def list_ratios(headline: Headline, rounds: dict[str, list[float]]) -> list[floa
     return [ours / other for ours, other in zip(rounds[headline.ours], rounds[headline.other], strict=True)]
 
 
-def format_range(values: Sequence[float]) -> str:
-    """Returns the median with the minimum and the maximum, such as `2.5 (2.4 to 2.7)`."""
-    return f"{shown(statistics.median(values))} ({shown(min(values))} to {shown(max(values))})"
-
-
 def tables(result: dict[str, Any]) -> Iterator[list[str]]:
-    """Yields a list of the single values, and a table for each set of columns. `rounds` has further rows."""
-    result = dict(result)
-    for quantity, sides in result.pop("rounds", {}).items():
-        result[quantity] = {side: format_range(values) for side, values in sides.items()}
+    """Yields a list of the single values, and a table for each set of columns."""
     single = {name: value for name, value in result.items() if not isinstance(value, dict | list)}
     if single:
         yield [f"- {name}: {shown(value)}" for name, value in single.items()]
