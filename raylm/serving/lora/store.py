@@ -6,7 +6,7 @@ A client's adapter name is only used in a path if it's a single path component. 
 """
 
 import hashlib
-import re
+import unicodedata
 from contextlib import suppress
 from functools import cached_property
 from pathlib import Path
@@ -30,7 +30,8 @@ from raylm.storage.filesystem import ARROW_SCHEMES, format_path, get_object_key,
 from raylm.storage.paths import AnyPath, copy_file, parse_as_given, read_file_size, read_file_version
 from raylm.storage.remote_path import RemotePath
 
-_VALID_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,127}")
+_MAX_NAME_BYTES = 246
+"""File systems allow 255, and the folder of an adapter's copy gets a suffix."""
 _FILES = (CONFIG_FILE, WEIGHTS_FILE)
 _VERSION_DIGITS = 16
 
@@ -59,7 +60,7 @@ class AdapterStore:
         self._single_folder = Path(get_object_key(self._location)).name if is_single else ""
         self.cache_ttl_s = 5.0 if scheme else 1.0
         """Seconds to cache storage lookups."""
-        if is_single and not _VALID_NAME.fullmatch(self._single_folder):
+        if is_single and not _is_valid_name(self._single_folder):
             problem = "its folder's name may contain only letters, digits and . _ -, because clients send it."
             raise ServingError(f"adapter {format_path(location)}", problem, "Rename the folder.")
 
@@ -73,7 +74,7 @@ class AdapterStore:
                 raise FileNotFoundError(str(self._root))
         else:
             names = [path.name for path in self._root.iterdir() if _is_adapter_folder(path) or self.is_run(path.name)]
-        return sorted(filter(_VALID_NAME.fullmatch, names))
+        return sorted(filter(_is_valid_name, names))
 
     def is_run(self, name: str) -> bool:
         """Returns whether the name refers to a run directory, which keeps its adapter in a subfolder."""
@@ -148,7 +149,7 @@ class AdapterStore:
     @cached_property
     def _served_name(self) -> str:
         """A single adapter's name: its folder's name, or its run's name if it's a run's `adapter` folder."""
-        if self._single_folder == "adapter" and _VALID_NAME.fullmatch(self._root.name):
+        if self._single_folder == "adapter" and _is_valid_name(self._root.name):
             with suppress(OSError, StorageError):  # permissions may cover only the adapter
                 if (self._root / MARKER).is_file():
                     return self._root.name
@@ -166,6 +167,12 @@ class AdapterStore:
             problem = f"{path.name} links outside the root folder."
             raise ModelError(f"adapter {name}", problem, "Replace it with a copy.")
         return path
+
+
+def _is_valid_name(name: str) -> bool:
+    """Returns whether a name has only the letters and digits of any script, and . _ - after its first character."""
+    has_valid_chars = all(unicodedata.category(char)[0] in "LMN" or char in "._-" for char in name)
+    return has_valid_chars and name[:1].isalnum() and len(name.encode()) <= _MAX_NAME_BYTES
 
 
 def _is_adapter_folder(folder: AnyPath) -> bool:

@@ -102,6 +102,18 @@ def test_runs_are_adapters_as_soon_as_they_have_one(two_versions: Path, served_m
     assert load_adapter(pool, "training").lora_name.startswith("training@")
 
 
+@pytest.mark.parametrize("name", ["客服", "Größe-v1.5", "हिन्दी", "客" * 82], ids=["zh", "de", "hi", "longest"])
+def test_names_may_use_any_script(two_versions: Path, served_model_dir: Path, tmp_path: Path, name: str) -> None:
+    runs = tmp_path / "runs"
+    for folder in (name, "客" * 83, "客 服", "客:服", "客@服"):
+        shutil.copytree(two_versions / "v1", runs / folder / "adapter")
+    (runs / name / MARKER).touch()
+    pool, _ = pool_of(runs, tmp_path, served_model_dir)
+    assert asyncio.run(pool.list_names()) == [name]
+    assert load_adapter(pool, name).lora_name.startswith(f"{name}@")
+    assert AdapterStore(str(runs / name / "adapter"), is_single=True).list_names() == [name]
+
+
 def test_no_link_leads_out_of_a_folder_of_runs(two_versions: Path, served_model_dir: Path, tmp_path: Path) -> None:
     runs = tmp_path / "runs"
     shutil.copytree(two_versions / "v1", tmp_path / "secret" / "adapter")
