@@ -43,6 +43,7 @@ def test_pages_lead_to_the_result_on_a_phone(tmp_path: Path) -> None:
         confusions = page.locator(".breakdown details").first
         confusions.locator("summary").click()
         assert confusions.inner_text().count("(4)") == 4
+        assert is_within_width(confusions)
         page.get_by_role("link", name="tuned").click()
         page.get_by_role("link", name="rates", exact=True).click()
         page.get_by_text(f"raylm serve {tmp_path / 'rates'}").first.wait_for()
