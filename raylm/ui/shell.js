@@ -2,6 +2,7 @@
 //
 // While a view has elements with `data-live` and an id, it is requested again, and those that have changed are replaced.
 // A button with `data-post="PATH"` sends a POST request, and updates the view, or opens the one in `data-then`.
+// If it has `data-confirm`, it asks that question first.
 // An element with `data-keep`, such as the chat, outlives its view, and comes back in place of one with the same value.
 
 const REFRESH_MS = 3000
@@ -93,7 +94,7 @@ function replaceInPlace(element, latest) {
 
 view.addEventListener("click", async event => {
   const button = event.target.closest("button[data-post]")
-  if (!button) return
+  if (!button || (button.dataset.confirm && !confirm(button.dataset.confirm))) return
   button.disabled = true
   refusal.replaceChildren()
   const {signal} = visit

@@ -44,12 +44,16 @@ _SETTING = re.compile(r"(?<![\w./'-])(?:\w+(?:\.\w+)+|\w+(?=: \{|`|=)|\w+_\w+\b(
 """A dotted name, a short name with its value or an underscore, or a dataset's key in YAML or backticks."""
 
 
-def add_form_labels(message: str) -> str:
-    """Returns a message unchanged, followed by the form's labels for the settings in it."""
+def add_form_labels(message: str, *, resume_command: str = "") -> str:
+    """Returns a message unchanged, followed by the form's labels for the settings in it.
+
+    Args:
+        resume_command: Continues the run that the message is about. Shown if the form lacks one of the settings.
+    """
     labels = {key: f"“{field.label}”" for key, field in FIELDS.items()}
     labels["columns"] = "the role you choose for each column"
     labels["training.resume"] = "the run's Resume button (to change a setting, use Clone run)"
-    return _add_names(message, "In the form", labels)
+    return _add_names(message, "In the form", labels, resume_command)
 
 
 def add_request_fields(message: str) -> str:
@@ -83,11 +87,13 @@ def _is_setting(key: str) -> bool:
     return "." in key and find_field(TrainConfig, key) is not None
 
 
-def _add_names(message: str, place: str, names: dict[str, str]) -> str:
+def _add_names(message: str, place: str, names: dict[str, str], resume_command: str = "") -> str:
     keys = _find_keys(message)
     if known := [f"{word} is {names[key]}" for word, key in keys.items() if names.get(key, word) != word]:
         message += f" {place}, {'; '.join(known)}."
     others = [word for word, key in keys.items() if key not in names and _is_setting(key)]
     if others:
         message += f" Only the command line can set {', '.join(others)}."
+        if resume_command:
+            message += f" To continue that way, add the change to this command: {resume_command}"
     return message

@@ -126,7 +126,7 @@ class DataFile extends HTMLElement {
     this.dispatchEvent(new Event("choose", {bubbles: true}))
   }
 
-  // Runs a task that talks to the server. The controls wait for it.
+  // Runs a task that talks to the server, and shows the note that it may return. The controls wait for it.
   async #work(task) {
     const controls = [this.picker, this.menu, this.deleteButton]
     const hadFocus = this.contains(document.activeElement) && document.activeElement
@@ -134,8 +134,8 @@ class DataFile extends HTMLElement {
     for (const control of controls) control.disabled = true
     this.#announce()
     try {
-      await task()
-      this.status.replaceChildren()
+      const note = await task()
+      this.status.replaceChildren(note ? create("p", {className: "muted"}, note) : "")
     } catch (error) {
       showError(this.status, error)
     }
@@ -197,9 +197,10 @@ class DataFile extends HTMLElement {
   #delete() {
     if (!confirm(`Delete ${this.menu.selectedOptions[0].text} from the server?`)) return
     this.#work(async () => {
-      await call(`v1/files/${this.choices.file}`, {method: "DELETE"})
+      const {runs} = await (await call(`v1/files/${this.choices.file}`, {method: "DELETE"})).json()
       await this.#show({file: ""})
       await this.#listUploads()
+      if (runs.length) return `The file is deleted, but these runs keep its rows: ${runs.join(", ")}.`
     })
   }
 }

@@ -33,7 +33,7 @@ from raylm.ui.folder import locate
 from raylm.ui.views.catalog import Catalog, read_version
 from raylm.ui.views.comparison import compare_results
 from raylm.ui.views.sweeps import find_origin, link_trials, name_trials, read_sweep
-from raylm.utils.formatting import quote_argument
+from raylm.utils.formatting import format_command, quote_argument
 
 MAX_COMPARED_RUNS = 10
 """As many as the charts have colors."""
@@ -194,7 +194,8 @@ def _combine_states(job: FineTuneJob, run: RunState) -> RunState:
     if name == "running":
         return RunState(name, run.phase if run.name in ("running", "done") else Phase.STARTING)
     if name == "failed":
-        return RunState(name, run.phase, add_form_labels(job.error))
+        command = format_command(["raylm", "train", str(job.folder.yaml), "resume=auto"])
+        return RunState(name, run.phase, add_form_labels(job.error, resume_command=command))
     return run if run.name == name else RunState(name, name)
 
 

@@ -137,6 +137,39 @@ def test_a_job_that_is_cancelled_in_the_queue(api: Api, job: JobFolder, run: Pat
     assert (newer[1], cancelled[1], cancelled[-1][:2]) == ("newer", "mine", "19")
 
 
+@pytest.mark.parametrize(("advice", "has_command"), [("Try precision=fp32", True), ("Free up disk space", False)])
+def test_a_failed_run_shows_its_command_if_the_form_lacks_a_setting(
+    api: Api, job: JobFolder, advice: str, has_command: bool
+) -> None:
+    job.append("queued")
+    job.append("failed", error=f"It broke. {advice} and continue with resume=auto.")
+    text = Page(api.http.get("/views/run?name=mine").text).text
+    assert advice in text
+    assert (f"raylm train {job.yaml} resume=auto" in text) == has_command
+
+
+@pytest.mark.slow
+def test_a_stopped_runs_upload_can_be_deleted_in_a_browser(api: Api, job: JobFolder, file_id: str) -> None:
+    with raylm.serve_ui(api.folder, {"port": free_port()}) as ui, open_page() as page:
+        page.route("**/plotly.min.js", lambda route: route.abort())
+        page.route("**/preview", lambda route: route.abort())
+        page.goto(ui.login_url)
+        page.get_by_role("link", name="mine").click()
+        page.get_by_role("button", name="Cancel run").click()  # without a listener, the question is answered with no
+        page.on("dialog", lambda dialog: dialog.accept())
+        page.get_by_role("link", name="Clone run").click()
+        page.get_by_role("button", name="Delete").click()
+        page.get_by_text("Cancel or finish each job first").wait_for()
+
+        page.get_by_role("link", name="mine").click()
+        page.get_by_role("button", name="Cancel run").click()
+        page.locator("#headline .badge", has_text="cancelled").wait_for()
+        page.get_by_role("link", name="Clone run").click()
+        page.get_by_role("button", name="Delete").click()
+        page.get_by_text("these runs keep its rows: mine.").wait_for()
+    assert not list(api.folder.rglob(f"{file_id}*"))
+
+
 @pytest.mark.slow
 def test_an_open_page_follows_its_run(api: Api, job: JobFolder, run: Path, file_id: str) -> None:
     with raylm.serve_ui(api.folder, {"port": free_port()}) as ui, open_page() as page:
