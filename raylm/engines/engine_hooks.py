@@ -5,12 +5,13 @@ Every vLLM route calls the same engine methods, so patching one method covers al
 
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
 from contextlib import aclosing
-from functools import partial
+from functools import cache, partial
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
 from raylm.engines.vllm_errors import make_validation_error
 from raylm.models.files.generation_config import list_eos_token_ids
+from raylm.utils.metric_labels import escape_label
 
 if TYPE_CHECKING:
     from vllm import PromptType, RequestOutput, SamplingParams
@@ -154,6 +155,7 @@ def export_engine_metrics(engine: "AsyncLLM") -> None:
     if manager is None:  # engine.disable_log_stats
         return
     other_loggers = [logger for logger in manager.stat_loggers if not isinstance(logger, PrometheusStatLogger)]
+    _escape_ray_labels()
     ray_logger = RayPrometheusStatLogger(engine.vllm_config, manager.engine_indexes)
     # This histogram would call into Ray for every token. Ray still gets each request's mean time per token.
     ignored = SimpleNamespace(observe=lambda _: None)
@@ -161,3 +163,17 @@ def export_engine_metrics(engine: "AsyncLLM") -> None:
     page_logger = PrometheusStatLogger(engine.vllm_config, manager.engine_indexes)
     manager.stat_loggers = [*other_loggers, ray_logger, page_logger]
     manager.log_engine_initialized()
+
+
+@cache
+def _escape_ray_labels() -> None:
+    """Keeps a model or an adapter whose name isn't ASCII from crashing the engine when Ray records its metrics."""
+    from vllm.v1.metrics.ray_wrappers import RayPrometheusMetric
+
+    add_labels = RayPrometheusMetric.labels
+
+    def add_escaped_labels(metric: RayPrometheusMetric, *values: object, **named: object) -> RayPrometheusMetric:
+        escaped = {name: escape_label(str(value)) for name, value in named.items()}
+        return add_labels(metric, *(escape_label(str(value)) for value in values), **escaped)
+
+    RayPrometheusMetric.labels = add_escaped_labels

@@ -66,6 +66,7 @@ from raylm.serving.versions import (
 )
 from raylm.storage.urls import LOOPBACK
 from raylm.utils.formatting import format_command
+from raylm.utils.metric_labels import escape_label
 from raylm.version import __version__
 
 logger = logging.getLogger(__name__)
@@ -276,7 +277,7 @@ def make_deployment_name(model: ModelArgs) -> str:
 
 
 def _replace_punctuation(name: str) -> str:
-    return re.sub(r"[^\w.-]", "-", name)
+    return re.sub(r"[^\w.-]", "-", escape_label(name))  # Serve labels its metrics with deployments' names
 
 
 def compute_version(*parts: object) -> str:

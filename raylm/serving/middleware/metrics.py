@@ -7,6 +7,8 @@ them. engines/engine_hooks.py exports vLLM's own metrics in the same way.
 from collections.abc import Callable, Mapping
 from typing import Any
 
+from raylm.utils.metric_labels import escape_label
+
 
 def make_request_counter() -> Callable[[Mapping[str, Any]], None]:
     """Returns a function that counts one request, finished or refused, from its fields in the access log."""
@@ -16,10 +18,10 @@ def make_request_counter() -> Callable[[Mapping[str, Any]], None]:
     tokens = Counter("raylm_tokens", "Prompt tokens and generated tokens.", ("kind", "key", "model"))
 
     def count(request: Mapping[str, Any]) -> None:
-        key = request["key"] or ""
+        key = escape_label(request["key"] or "")
         requests.inc(tags={"status": str(request["status"]), "key": key})
         for kind in ("prompt", "completion"):
             if num_tokens := request[f"{kind}_tokens"]:
-                tokens.inc(num_tokens, tags={"kind": kind, "key": key, "model": request["model"]})
+                tokens.inc(num_tokens, tags={"kind": kind, "key": key, "model": escape_label(request["model"])})
 
     return count
