@@ -277,8 +277,8 @@ def test_identical_answers_get_full_marks_in_any_script(text: str) -> None:
 
 
 def test_a_function_and_a_metric_score_the_same_answers(evaluate: Any, ray_cluster: object) -> None:
-    def is_short(completions: list[str], **columns: Any) -> list[float]:
-        return [float(len(text) < 9) for text in completions]
+    def is_short(completions: list[list[dict[str, str]]], **columns: Any) -> list[float]:
+        return [float(len(messages[-1]["content"]) < 9) for messages in completions]
 
     result = evaluate(refuse_or_explain, chatter, refuse_or_explain, rewards=is_short, metrics=["exact_match"])
     assert read_scores(result) == {"reward": (0, 0.5, "better"), "exact_match": (0, 1, "better")}
