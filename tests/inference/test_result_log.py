@@ -213,11 +213,11 @@ def test_missing_rows_are_no_finished_run(tmp_path: Path) -> None:
 
 def test_outputs_that_cannot_be_written_are_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    for name in ("a.jsonl", "a.b.jsonl.gz"):
+    for name in ("a.jsonl", "a.b.jsonl.gz", "a.parquet", "a.xlsx"):
         check_output(name)
     for name, said in (
-        ("a.parquet", "does not end with .jsonl or .jsonl.gz"),
-        ("answers/", "does not end with .jsonl or .jsonl.gz"),
+        ("a.csv", "can't be written as CSV"),
+        ("answers/", "does not end with .jsonl, .jsonl.gz, .parquet or .xlsx"),
         ("absent/a.jsonl", "does not exist"),
     ):
         with pytest.raises(DataError, match=said):
