@@ -24,7 +24,7 @@ defaults
     timeout server 60s
 
 listen ui
-    bind fd@{listener} ssl crt {pem}
+    bind fd@0 ssl crt {pem}
     http-request set-header Host 127.0.0.1:{port} if {{ path_beg /rewrites-host/ }}
     http-request replace-path /[^/]+(/.*) \\1
     server ui 127.0.0.1:{port}
@@ -41,8 +41,9 @@ def run_proxy(folder: Path, port: int) -> Iterator[tuple[str, ssl.SSLContext]]:
     config = folder / "haproxy.cfg"
     with socket.create_server(("127.0.0.1", 0)) as listener:  # requests wait here until HAProxy has started
         url = f"https://127.0.0.1:{listener.getsockname()[1]}"
-        config.write_text(PROXY_CONFIG.format(listener=listener.fileno(), pem=pem, port=port))
-        proxy = subprocess.Popen([binary, "-db", "-n", "20", "-f", config], pass_fds=[listener.fileno()])
+        config.write_text(PROXY_CONFIG.format(pem=pem, port=port))
+        # As stdin, because HAProxy can't use a descriptor with a higher number than its connections need.
+        proxy = subprocess.Popen([binary, "-db", "-n", "20", "-f", config], stdin=listener)
     try:
         yield url, ssl.create_default_context(cafile=certificate)
     finally:
