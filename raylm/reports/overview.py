@@ -86,7 +86,7 @@ def read_overview(run: RunDir, series: Mapping[str, Series]) -> RunOverview:
 
 
 def read_current_events(run: RunDir) -> list[JsonLine]:
-    """Returns a run's events, followed by those of an attempt that's still starting."""
+    """Returns a run's events, including any from an attempt that's still starting."""
     events = read_events(run.path)
     if not events or is_locked(run.path / MARKER):  # otherwise, a start that was refused has left these events
         events += read_events(run.start)

@@ -99,7 +99,7 @@ def test_a_system_prompt_cannot_end_its_quotes(tmp_path: Path) -> None:
 def ollama(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, str]]:
     """Runs an Ollama server with its own folders, and yields the environment for its clients."""
     if not shutil.which("ollama"):
-        pytest.skip("needs ollama on the PATH")
+        pytest.skip("needs ollama on the PATH, which `make setup` does not install: see docs/exports.md#ollama")
     home = tmp_path_factory.mktemp("ollama")
     port = free_port()
     variables = {"PATH": os.environ["PATH"], "HOME": str(home), "OLLAMA_MODELS": str(home / "models")}

@@ -64,7 +64,7 @@ class FineTuneJob:
         return self.has_run and self.state not in ("succeeded", "cancelled")
 
     def read_log_lines(self, count: int = 20) -> list[str]:
-        """Returns the last lines of the output of the last attempt."""
+        """Returns the last lines that the latest attempt printed."""
         return read_tail(self.folder.locate_log(self.history.attempt)).splitlines()[-count:]
 
 
