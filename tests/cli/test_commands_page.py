@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from raylm.cli import entry
-from raylm.cli.arguments import find_class
+from raylm.cli.arguments import MODEL_HELP, find_class
 from raylm.config.reference import COMMAND_CONFIGS
 from tests.cli.commands import iter_commands
 
@@ -22,7 +22,7 @@ This page lists every command and its options. To see the same in your terminal,
 
 Commands with [settings](configuration.md) all read them the same way:
 
-- The first argument is a model, a run or a YAML file. You can also leave it out and write `model=…`.
+- `MODEL` is a Hub ID, folder, URI or run, or a YAML file with settings. You can also leave it out and write `model=…`.
 - `learning_rate=1e-4`, `--learning-rate 1e-4` and `--learning_rate=1e-4` mean the same, as does the Python keyword.
 - A name needs its section, as in `optimizer.name`, only if several sections have it. A plain value sets a section's
   main setting, as in `optimizer=lion`.
@@ -79,13 +79,17 @@ def format_command(command: argparse.ArgumentParser) -> list[str]:
     rows = list(map(format_row, actions))
     if first := command.get_default("first"):
         usage = [str(command.usage) % {"prog": command.prog}]
-        rows.insert(0, f"| `{first[0]}` | {first[1]} |")
-    lines = [f"## `{command.prog}`", "", str(command.description), "", "```text", " ".join(usage), "```", ""]
-    if rows:
-        lines += ["| argument | description |", "|---|---|", *rows, ""]
+        if first[1] != MODEL_HELP:  # which the introduction gives once
+            rows.insert(0, f"| `{first[0]}` | {first[1]} |")
+    description = str(command.description)
     if config_class := command.get_default("config_class"):
         name = next(name for name, kind in COMMAND_CONFIGS.items() if kind is find_class(config_class))
-        lines += [f"Accepts the [`raylm {name}` settings](configuration.md#raylm-{name.replace(' ', '-')}).", ""]
+        description += f" See its [settings](configuration.md#raylm-{name.replace(' ', '-')})."
+    lines = [f"## `{command.prog}`", "", description, ""]
+    if usage != [command.prog]:
+        lines += ["```text", " ".join(usage), "```", ""]
+    if rows:
+        lines += ["| argument | description |", "|---|---|", *rows, ""]
     return lines
 
 

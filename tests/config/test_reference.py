@@ -12,31 +12,48 @@ from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError
 
 PAGE = Path(__file__).parents[2] / "docs" / "configuration.md"
+INTRODUCTION = """\
+# Configuration reference
+
+This page lists every setting by command. Pass them as `key=value`, such as `lora.rank=32`, or in YAML for
+commands that take a configuration file. To look one up in your terminal, run `raylm config explain KEY`.
+A setting whose default is `null` accepts `null` as well as its type."""
+HEADER = "| setting | type | default | description |\n|---|---|---|---|"
 MIN_SHARED = 3
 """Fewer shared settings are easier to read in place than behind a link."""
 
 
 def reference() -> str:
     """Returns docs/configuration.md."""
-    lines = [
-        "# Configuration reference",
-        "",
-        "This page lists every setting by command. Pass them as `key=value`, such as `lora.rank=32`, or in YAML for",
-        "commands that take a configuration file. To look one up in your terminal, run `raylm config explain KEY`.",
-    ]
+    lines = [INTRODUCTION]
     printed: dict[str, tuple[str, dict[str, str]]] = {}
+    originals: dict[tuple[str, ...], str] = {}
     for command, kind in COMMAND_CONFIGS.items():
-        lines += ["", f"## `raylm {command}`"]
+        blocks: dict[str, list[str]] = {"": [f"## `raylm {command}`"]}
+        repeats = []
         for section, rows in list_rows(kind).items():
             title = section or f"raylm {command}"
-            lines += ["", f"### `{section}`"] if section else []
-            own, references = refer_to_shared(rows, printed)
-            if own:
-                lines += ["", "| setting | type | default | description |", "|---|---|---|---|", *own.values()]
-            for sentence in references:
-                lines += ["", textwrap.fill(sentence, 120, break_on_hyphens=False)]
-            printed.setdefault(re.sub(r"[^\w-]", "", title.replace(" ", "-")), (title, own))
-    return "\n".join(lines) + "\n"
+            if anchor := originals.get(tuple(rows.values())):
+                repeats.append(f"[`{section}`](#{anchor})")
+                continue
+            originals[tuple(rows.values())] = make_anchor(title)
+            own, sentences = refer_to_shared(rows, printed)
+            block = blocks.setdefault(section, [f"### `{section}`"])
+            block += ["\n".join([HEADER, *own.values()])] if own else []
+            block += map(wrap, sentences)
+            printed.setdefault(make_anchor(title), (title, own))
+        if repeats:
+            blocks[""].append(wrap(f"Shared sections: {', '.join(repeats)}."))
+        lines += [paragraph for block in blocks.values() for paragraph in block]
+    return "\n\n".join(lines) + "\n"
+
+
+def make_anchor(title: str) -> str:
+    return re.sub(r"[^\w-]", "", title.replace(" ", "-"))
+
+
+def wrap(text: str) -> str:
+    return textwrap.fill(text, 120, break_on_hyphens=False)
 
 
 def list_rows(kind: type) -> dict[str, dict[str, str]]:
@@ -44,7 +61,8 @@ def list_rows(kind: type) -> dict[str, dict[str, str]]:
     sections: dict[str, dict[str, str]] = {}
     for setting in iter_settings(kind):
         parent, _, name = setting.key.rpartition(".")
-        cells = (f"`{name}`", setting.type, f"`{setting.default}`" if setting.default else "required", setting.text)
+        type_name = setting.type.removesuffix(" or `null`") if setting.default == "null" else setting.type
+        cells = (f"`{name}`", type_name, f"`{setting.default}`" if setting.default else "required", setting.text)
         if setting.type != "section":
             row = " | ".join(cell.replace("|", "\\|") for cell in cells)
             sections.setdefault(parent, {})[name] = f"| {row} |"

@@ -46,18 +46,12 @@ def read_docstrings(module: str) -> dict[str, str | None]:
     }
 
 
-def link_by_title(reference: re.Match[str]) -> str:
-    target, file = reference.groups()
-    heading = (ROOT / "docs" / file).read_text(encoding="utf-8").partition("\n")[0]
-    return f"[{heading.removeprefix('# ')}]({target})"
-
-
 def summarize(name: str) -> str:
     """Returns the first sentence of a docstring, with links to the pages that it names."""
     docstring = read_docstrings(find_module(name))[name]
     assert docstring, f"raylm.{name} has no docstring"
     sentence = re.split(r"(?<=\.) ", " ".join(docstring.split()))[0]
-    return re.sub(r"docs/(([\w-]+\.md)(?:#[\w-]+)?)", link_by_title, sentence).replace("|", "\\|")
+    return re.sub(r"docs/([\w-]+\.md(?:#[\w-]+)?)", r"[guide](\1)", sentence).replace("|", "\\|")
 
 
 def test_the_page_has_all_public_names(request: pytest.FixtureRequest) -> None:
