@@ -99,7 +99,10 @@ def test_the_guides_tables_match_the_message(request: pytest.FixtureRequest) -> 
     source = yaml.safe_load((ROOT / "raylm/config/migration/keys.yaml").read_text(encoding="utf-8"))
     expected = []
     for name, header in (("TRL", "TRL"), ("all", "Argument")):
-        rows = [f"| `{keys.replace(', ', '`, `')}` | {advice} |\n" for keys, advice in source[name].items()]
+        entries = source[name].items()
+        same = {keys: advice for keys, advice in entries if re.fullmatch(rf"`\w+\.{keys}`", advice)}
+        rows = [f"| `{keys.replace(', ', '`, `')}` | {advice} |\n" for keys, advice in entries if keys not in same]
+        rows.append(f"| Same name as in raylm | {', '.join(same.values())} |\n")
         expected.append(f"| {header} | raylm |\n|---|---|\n{''.join(rows)}")
     page = ROOT / "docs/migrating.md"
     if request.config.getoption("--write-docs"):

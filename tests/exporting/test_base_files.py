@@ -161,9 +161,9 @@ def test_full_training_keeps_the_form(
 
 
 def test_the_docs_list_the_tested_forms(request: pytest.FixtureRequest) -> None:
-    table = "| Models | Checkpoint quirks | `lora` and merging | `full` |\n|---|---|---|---|\n"
+    table = "| Models | Checkpoint quirks | `full` |\n|---|---|---|\n"
     for name in FORMS:
-        table += f"| {' | '.join(DESCRIPTIONS[name])} | yes | {'yes' if name in FULLY_TRAINED else 'not tested'} |\n"
+        table += f"| {' | '.join(DESCRIPTIONS[name])} | {'yes' if name in FULLY_TRAINED else 'not tested'} |\n"
     text = DOCS.read_text(encoding="utf-8")
     expected = re.sub(r"(?s)(?<=<!-- forms -->\n).*(?=<!-- end forms -->)", table, text)
     if request.config.getoption("--write-docs"):

@@ -33,6 +33,7 @@ pytestmark = pytest.mark.integration
 
 DOCS = Path(__file__).parents[2] / "docs" / "models.md"
 END = "<!-- end families -->\n"
+USUAL_MODULES = {"attention": {"q_proj", "k_proj", "v_proj", "o_proj"}, "MLP": {"gate_proj", "up_proj", "down_proj"}}
 
 
 def _without(family: str, settings: dict[str, Any], off: dict[str, Any]) -> Any:
@@ -93,9 +94,14 @@ def test_each_method_trains(family: str, request: pytest.FixtureRequest) -> None
         torch.manual_seed(0)  # some families have dropout
         losses = [train_step(strategy, [BATCH], max_grad_norm=1, precision="fp32", step=n).loss for n in range(3)]
         assert losses[-1] < losses[0] * 0.99, method
-    packing = "in one chunk" if "chunked attention" in row.features else "yes"
-    texts = [row.models, f"`{family}`", packing, ", ".join(adapted), ", ".join(row.features)]
+    texts = [row.models, f"`{family}`", _format_modules(adapted), ", ".join(row.features)]
     _check_docs(family, f"| {' | '.join(texts)} |\n", write=request.config.getoption("--write-docs"))
+
+
+def _format_modules(names: list[str]) -> str:
+    """Lists modules, with one word for each complete group that most families have."""
+    groups = [group for group, members in USUAL_MODULES.items() if members <= set(names)]
+    return ", ".join([*groups, *(name for name in names if not any(name in USUAL_MODULES[one] for one in groups))])
 
 
 def _check_docs(family: str, line: str, *, write: bool) -> None:

@@ -18,10 +18,16 @@ LMFLOW = (
 
 
 def markdown_lines() -> list[str]:
-    """Returns the table in Markdown, followed by a list of options and notes."""
-    lines = [f"| {' | '.join(HEADER)} |", "|" + "---|" * len(HEADER)]
-    lines += [f"| {' | '.join(format_optimizer_cells(facts))} |" for facts in list_optimizers()]
-    lines.append("")
+    """Returns the table in Markdown, the few restrictions that its columns would repeat, and the options and notes."""
+    rows = [dict(zip(HEADER, format_optimizer_cells(facts), strict=True)) for facts in list_optimizers()]
+    columns = [name for name in HEADER if name not in ("strategies", "LISA")]
+    lines = [f"| {' | '.join(columns)} |", "|" + "---|" * len(columns)]
+    lines += [f"| {' | '.join(row[name] for name in columns)} |" for row in rows]
+    assert {row["strategies"] for row in rows} == {"all", "single, ddp, fsdp"}
+    no_lisa = ", ".join(f"`{row['name']}`" for row in rows if row["LISA"] == "no")
+    no_deepspeed = ", ".join(f"`{row['name']}`" for row in rows if row["strategies"] != "all")
+    lines += ["", f"These don't work with LISA: {no_lisa}.", f"These don't work with DeepSpeed: {no_deepspeed}.", ""]
+    lines += ["Override the defaults below with `optimizer.options`:", ""]
     for facts in list_optimizers():
         options = ", ".join(f"`{key}={_value(value)}`" for key, value in facts["options"].items())
         note = f"; {facts['note']}" if facts["note"] else "."
