@@ -55,15 +55,14 @@ class SourceConfig(BaseConfig):
     path: Annotated[Location, Mark.DATASET] = Field(min_length=1)
     """File, folder, pattern with `*`, URL (`s3://`, `gs://`, `abfs://`, `https://`), or `hf://ORG/NAME`."""
     format: str = "auto"
-    """Dataset format; `raylm data templates` lists them. `auto` detects it from each row's keys, and fails rather than
-    ignore a column with content. `lines` reads a text file as one example per line."""
+    """Dataset format; `raylm data templates` lists them. `auto` detects it from each row's keys. `lines` reads a text
+    file as one example per line."""
     columns: ColumnNames = {}
-    """Maps the format's keys to your column names, such as {question: problem, answer: solution}. List several columns
-    to join them, skipping any that a row lacks: {question: [context, problem]}. An empty list leaves out the
-    column with that name, as in {system: []}, and {images: []} ignores all images."""
+    """Maps the format's keys to your column names, such as {question: problem, answer: solution}. A list joins several
+    columns, skipping any that a row lacks, and an empty list leaves out the column with that name."""
     weight: float = Field(default=1.0, gt=0, le=1000)
-    """How many times each row is used per epoch. 2 uses every row twice; 0.5 uses half the rows in one epoch and the
-    rest in the next. Only for `data.train`."""
+    """How many times each row is used per epoch. 0.5 uses half the rows in one epoch and the rest in the next. Only for
+    `data.train`."""
     config: str | None = Field(default=None, min_length=1)
     """Config (subset) of a Hub dataset or folder, as declared in its README.md."""
     split: str | None = Field(default=None, min_length=1)
@@ -74,8 +73,7 @@ class SourceConfig(BaseConfig):
     sheet: str | None = Field(default=None, min_length=1)
     """Name of the sheet to read, if an Excel workbook has several with data."""
     encoding: Encoding = None
-    """Encoding of text files that aren't Unicode, such as `cp1252` for Excel's plain CSV in Western languages. UTF-8,
-    UTF-16 and UTF-32 need no setting."""
+    """Encoding of text files that aren't Unicode, such as `cp1252` for Excel's plain CSV in Western languages."""
     image_folder: Annotated[Location | None, Mark.PATH] = None
     """Folder that relative image paths start from. Default: the folder of the file that lists them."""
 
@@ -210,8 +208,8 @@ class DataConfig(BaseConfig):
     """Validation sets. If there are several, each one's loss is also reported separately."""
     eval_ratio: Annotated[float, Field(ge=0, lt=1)] | Literal["auto"] | None = None
     """Fraction of `data.train` to hold out as a validation set, such as 0.05. A hash of each row's prompt decides, so
-    every run holds out the same rows, and the fraction is approximate. `auto`, a sweep's default, takes 10%, or about
-    1,000 rows of a larger dataset (of each window, if it's streamed). Can't be combined with `data.eval`."""
+    every run holds out the same rows, and the fraction is approximate. `auto`, a sweep's default, takes 10%, up to
+    about 1,000 rows per window. Can't be combined with `data.eval`."""
     train_ratio: float = Field(default=1.0, gt=0, le=1)
     """Fraction of each dataset's training rows to use. Unlike `data.sample`, it leaves the validation set unchanged.
     Smaller fractions are subsets of larger ones. Reports count rows and tokens before it's applied."""
@@ -226,15 +224,14 @@ class DataConfig(BaseConfig):
     """The preset that `template=auto` uses for conversations if the model has no chat template. With `deepseek`,
     answers start with a space."""
     ensure_end_token: bool = True
-    """Make sure that answers end, even if the base model never learned the template's end token and the output layer is
-    frozen, as with LoRA. `template=auto` then becomes `plain` if the rows allow it. Otherwise, the token is added to
-    `lora.trainable_token_indices`."""
+    """Make sure that answers end, even if the base model never learned the template's end token
+    (docs/data.md#end-tokens)."""
     chat_template_kwargs: dict[str, bool | int | float | str] = {}
     """Chat template variables, such as {enable_thinking: false}. A column with this name overrides them per row. They
     become the exported template's defaults, so servers use them too."""
     system: str | None = None
-    """System prompt for training and validation conversations that don't have one. It's written into the exported chat
-    template as the default. A request's own system prompt takes precedence."""
+    """System prompt for training and validation conversations that don't have one. It becomes the exported chat
+    template's default."""
     date: datetime.date = Field(default_factory=lambda: datetime.date.today())
     """Date for chat templates that include today's date, such as 2026-12-24. Default: the day the run first started.
     Resumed runs and sweep trials keep that date."""
@@ -242,9 +239,8 @@ class DataConfig(BaseConfig):
     """Which tokens to train on: every assistant turn, only the last one, or all tokens. Plain text always trains on
     every token."""
     max_seq_len: Annotated[int, Field(ge=8)] | Literal["auto"] = "auto"
-    """Maximum sequence length in tokens. `auto`: 4,096, or as much as the rows need, up to the model's context. It
-    skips only rare outliers, and stops the run if more rows don't fit. In online training, it's the prompts plus
-    `rollout.max_tokens`. A generous limit costs no memory unless the data is that long."""
+    """Maximum sequence length in tokens. `auto` follows the data (docs/data.md#length). In online training, it's the
+    prompts plus `rollout.max_tokens`. A generous limit costs no memory unless the data is that long."""
     chunk_len: Annotated[int, Field(ge=8)] | None = None
     """Maximum tokens in a chunk of plain text. Default: `max_seq_len` if you set it, otherwise 1,024."""
     truncation: Literal["split", "drop", "keep_start", "keep_end"] = "split"
@@ -262,18 +258,17 @@ class DataConfig(BaseConfig):
     allow_special_tokens: bool = False
     """Tokenize special tokens written in messages as control tokens. If false, they're treated as plain text."""
     allow_eval_overlap: bool = False
-    """Also train on rows that are in `data.eval`. By default they're left out of training, since they would make the
-    validation loss too low."""
+    """Also train on rows that are in `data.eval` (docs/data.md#near-duplicates)."""
     allow_image_paths: bool = True
     """Load images from the paths and URLs in rows. If false, only `data:` URLs are allowed, and rows with other images
-    are malformed. Turn it off for data from people who shouldn't be able to read this machine's files."""
+    are malformed. Turn it off for untrusted data."""
     max_rows: int | None = Field(default=None, ge=1)
     """Read only the first N rows of each dataset, in file order."""
     sample: float = Field(default=1.0, gt=0, le=1)
     """Fraction of the rows to use, selected with `data.split_seed`."""
     check_columns: bool = True
     """Refuse a file whose detected format leaves content unused, whose header looks like data, or that has one message
-    per row. To exempt just one dataset, set its `columns` or `format` instead."""
+    per row. See docs/data.md#unused-columns."""
     on_bad_row: OnBadRow = "auto"
     """How to handle a malformed row. `error`: stop the run, with a checkpoint if it has trained. `quarantine`: count it
     and write it to rejected.jsonl in the run directory. `auto`: `error` until training begins, then `quarantine`."""
@@ -281,15 +276,14 @@ class DataConfig(BaseConfig):
     """Stop the run if more than this fraction of any dataset is unusable (malformed, too long, or nothing to train
     on)."""
     window_bytes: int = Field(default=128 * 2**20, ge=256)
-    """Bytes of text to shuffle at a time (128 MiB is about 30 million tokens). Larger data is streamed in
-    windows that each sample every dataset, so memory use depends on this value rather than on dataset size."""
+    """Bytes of text to shuffle at a time. Memory use depends on this rather than on dataset size
+    (docs/data.md#large-datasets)."""
     piece_bytes: int = Field(default=2 * 2**20, ge=256)
     """Bytes of text per tokenization task and per cache file. Small windows use smaller pieces so that they can still
     sample many parts of a file."""
     cache: Annotated[bool | Location, Field(union_mode="left_to_right")] = True
-    """Cache tokenized rows for later epochs and runs. true uses a hidden folder in `run.storage_path` if that's set, or
-    else raylm's cache on the driver node (in HF_HOME or ~/.cache). A folder or URI sets the location, and false
-    disables the cache."""
+    """Cache tokenized rows for later epochs and runs. A folder or URI replaces the default location
+    (docs/data.md#the-cache)."""
 
     @property
     def max_piece_bytes(self) -> int:

@@ -128,7 +128,7 @@ class ComparisonConfig(BaseConfig):
 
 
 class EvaluateConfig(BatchSamplingConfig, InferenceConfig):
-    """Configuration for `raylm evaluate`: a model, tasks or datasets, and a model to compare with.
+    """Configuration for `raylm evaluate`.
 
     Example:
         config = raylm.EvaluateConfig(model="runs/mine", tasks=("arc_easy",), max_rows=200)
@@ -147,8 +147,7 @@ class EvaluateConfig(BatchSamplingConfig, InferenceConfig):
     """Built-in tasks (listed in docs/evaluation.md), YAML files that define your own, or lm-evaluation-harness tasks
     such as `lm_eval:mmlu`."""
     suite: Literal["lmflow"] | None = None
-    """Adds a group of tasks. `lmflow`: the commonsense and math tasks of the LMFlow Benchmark; set `data` for its chat
-    and instruction parts."""
+    """Adds a group of tasks. `lmflow` is the LMFlow Benchmark (docs/from-lmflow.md#evaluation)."""
     task_data: LocalPath | None = None
     """Folder containing the tasks' data. Default: download it from the Hugging Face Hub."""
     columns: ColumnNames = {}
@@ -170,23 +169,22 @@ class EvaluateConfig(BatchSamplingConfig, InferenceConfig):
     """System prompt for conversations and chat tasks that don't have one, applied to both models. Default: the
     `data.system` exported with `model`. For a server, that's only known for losses and multiple-choice tasks."""
     metrics: tuple[MetricName, ...] = ()
-    """Metrics to report (docs/evaluation.md#scoring-answers). `loss` is the negative log-likelihood in nats per token;
-    `loss_per_byte` is comparable across tokenizers. Default: accuracy for tasks and preference pairs, and loss and
-    perplexity for other datasets. If the references are labels, JSON objects or lists, answers are scored too."""
+    """Metrics to report (docs/evaluation.md#scoring-answers). `loss` is in nats per token. Default: accuracy for tasks
+    and preference pairs, and loss and perplexity for other datasets. If the references are labels, JSON objects or
+    lists, answers are scored too."""
     margin: Margins = {}
-    """The largest acceptable drop in a metric, as in `margin.exact_match=0.05` for five points. `--fail-if worse` then
-    only passes if the 95% interval rules out a larger one."""
+    """The largest acceptable drop in a metric, as in `margin.exact_match=0.05` for five points. Used by
+    `--fail-if worse` (docs/evaluation.md#stopping-a-bad-deployment)."""
     find_near_duplicates: bool = True
     """When evaluating a run, reread its training data to report near duplicates and keep training rows out of
     comparisons."""
     max_rows: int | None = Field(default=None, ge=1)
     """Maximum rows per task or dataset, sampled evenly across the file."""
     output: Location = "runs/evals"
-    """Folder or URI for the reports and each model's results. A run in a bucket defaults to `RUN/evals`, unless the
-    rows come from elsewhere (docs/evaluation.md)."""
+    """Folder or URI for the reports and each model's results. A run in a bucket has its own default
+    (docs/evaluation.md)."""
     resume: bool = False
-    """Reuse the answers and judgments that servers gave the last time this evaluation ran, finished or not. Only set it
-    if their models haven't changed since."""
+    """Reuse the saved answers and judgments from servers. Only set it if their models haven't changed since."""
     role_map: dict[str, str] = {}
     """Maps role names in the data to system, user, assistant or tool."""
     plain_values: bool = False

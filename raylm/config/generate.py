@@ -12,7 +12,7 @@ STRUCTURES = ("json", "regex", "choice", "grammar")
 
 
 class GenerateConfig(BatchSamplingConfig, InferenceConfig):
-    """Configuration for `raylm generate`: a model, prompts or datasets, and the output.
+    """Configuration for `raylm generate`.
 
     Example:
         config = raylm.GenerateConfig(model="runs/mine", prompts=("Who are you?",), output="completions.jsonl")
@@ -31,8 +31,7 @@ class GenerateConfig(BatchSamplingConfig, InferenceConfig):
     encoding: Encoding = None
     """Encoding of the files in `data` that aren't Unicode, as in `encoding=cp1252`."""
     data: Sources = ()
-    """Datasets with prompts, specified like `data.train`: a path, or a list of paths and mappings with `path`,
-    `format`, `columns`, `split`, …"""
+    """Datasets with prompts, specified like `data.train`."""
     output: Location = "generations.jsonl"
     """Output file (.jsonl, .jsonl.gz, .parquet or .xlsx), with the rows in input order. With only `prompts`, the
     default is to print the completions instead, and for a Python object, it's a file in raylm's cache."""
@@ -49,8 +48,7 @@ class GenerateConfig(BatchSamplingConfig, InferenceConfig):
     """Replace a finished output, or one from different settings or input. It never discards a server's unfinished
     answers."""
     resume: bool = False
-    """Reuse a server's answers, to continue an interrupted run or to finish cut-off rows with a higher `max_tokens`.
-    Only set it if the server's model hasn't changed. A local model doesn't need it."""
+    """Reuse a server's saved answers. Only set it if the server's model hasn't changed (docs/generate.md#resuming)."""
 
     n: int = Field(default=1, ge=1)
     """Number of completions per prompt."""

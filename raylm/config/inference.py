@@ -87,11 +87,11 @@ class InferenceConfig(ActorPlacementConfig):
     """Chat template variables, such as {enable_thinking: false}. A column with this name overrides them per row."""
 
     backend: Literal["auto", "transformers", "vllm"] = "auto"
-    """What generates the text. `auto` uses Transformers for small jobs, since it starts faster, and vLLM for large jobs
-    and for models or settings that need it."""
+    """What generates the text. `auto` uses vLLM for large jobs (docs/generate.md#where-it-runs) and for models or
+    settings that need it."""
     dtype: EngineDtype = "auto"
-    """Data type to compute in. `auto` uses 16 bits where they're fast, suit the model and keep its fine-tuning
-    update (docs/exports.md#inference-precision)."""
+    """Data type to compute in. `auto` uses 16 bits where they're fast and safe
+    (docs/exports.md#inference-precision)."""
     load_in_4bit: bool | Literal["auto"] = "auto"
     """Quantize the weights while loading them, as QLoRA does. `auto` does so for a QLoRA run that fits no other way."""
     max_model_len: Annotated[int, Field(ge=8)] | None = None
@@ -99,7 +99,7 @@ class InferenceConfig(ActorPlacementConfig):
     rope: RopeConfig | None = None
     """Extends the context length with RoPE scaling; see `model.rope`. Default: the model's own scaling."""
     image_processor: dict[str, Any] = {}
-    """Image processor options; see `model.image_processor`. Default: the options used in training."""
+    """Image processor options; see `model.image_processor`."""
     speculation: SpeculationConfig | None = None
     """Speculative decoding with vLLM: the method, and a draft model if it needs one (docs/speculative-decoding.md)."""
     kv_cache_gib: float = Field(default=1.0, gt=0)

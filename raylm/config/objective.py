@@ -215,17 +215,13 @@ class ObjectiveConfig(BaseConfig):
     MAIN_SETTING = "name"
 
     name: ObjectiveName = "sft"
-    """Training objective. `sft`: supervised fine-tuning with the next-token loss. `dpo`, `ipo`, `simpo` and `orpo`:
-    preference training on chosen and rejected pairs. `kto`: preference training on completions labeled good or bad.
-    `reward`: a reward model, trained on pairs. Online RL objectives train on the model's own completions and need the
-    `rollout` section (docs/online-training.md). `grpo`, `dr_grpo`, `rloo`, `dapo`, `gspo` and `cispo`: policy
-    gradients, with different defaults for the settings below. `raft`: next-token loss on each prompt's best completion.
-    `online_dpo`: DPO on the best and worst completions. Finally, `distill` and `online_distill` match a larger model's
-    distribution, on the dataset's completions or the model's own (docs/distillation.md)."""
+    """Training objective. `sft` is supervised fine-tuning. `dpo`, `ipo`, `simpo`, `orpo`, `kto` and `reward` learn from
+    preferences (docs/alignment.md), and `distill` and `online_distill` from a teacher (docs/distillation.md). The rest
+    are online RL, and need the `rollout` section (docs/online-training.md). Of those, all but `raft` and `online_dpo`
+    are policy gradients, which differ only in their defaults for the settings below."""
     function: NamesCode[LocalPath] | None = None
-    """`sft`: a custom loss (`file.py:name`) that takes the trained tokens' log-probabilities and returns a loss per
-    token (docs/training.md). Evaluation still uses the next-token loss. In Python, you can pass the function
-    directly."""
+    """`sft`: a custom loss, as `file.py:name` (docs/training.md#your-own-loss). Evaluation still uses the next-token
+    loss."""
     teacher: Annotated[Location | None, Mark.MODEL] = None
     """Teacher for `distill` and `online_distill`: a Hub ID, folder or run directory. It must use the same ID for each
     of the student's tokens. For policy gradients, it replaces the initial weights as the KL reference model."""
@@ -234,9 +230,9 @@ class ObjectiveConfig(BaseConfig):
     teacher_trust_remote_code: bool = False
     """Run Python code from the teacher's repository. Enable it only for authors you trust."""
     divergence: KlDirection | None = None
-    """`distill` and `online_distill`: direction of the KL divergence. `forward` is mass-covering: the model learns all
-    tokens that the teacher finds likely (the default for `distill`). `reverse` is mode-seeking: it avoids tokens that
-    the teacher finds unlikely (the default for `online_distill`)."""
+    """`distill` and `online_distill`: direction of the KL divergence. With `forward`, the model learns all tokens that
+    the teacher finds likely (the default for `distill`). With `reverse`, it avoids tokens that the teacher finds
+    unlikely (the default for `online_distill`)."""
     beta: Annotated[float, Field(gt=0)] | None = None
     """`dpo` and `kto`: how strongly the model is kept close to the reference model (0.1). `ipo`: the same, called tau
     in the paper (0.1). `simpo`: scale of the rewards (2.5). `orpo`: weight of the odds-ratio term (0.1)."""

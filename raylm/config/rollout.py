@@ -32,8 +32,7 @@ class RewardConfig(ActorPlacementConfig):
     """A source of rewards. By default, it runs on the same nodes as the workers or the evaluated model."""
 
     path: Annotated[NamesCode[Location], Mark.OWN_CHECK, Mark.PATH, Mark.MODEL] = Field(min_length=1)
-    """A reward function (`file.py:name` or `package.module:name`) or a reward model (run, model folder or URI). In
-    Python, you can pass the function directly."""
+    """A reward function (`file.py:name` or `package.module:name`) or a reward model (run, model folder or URI)."""
     label: str | None = None
     """For a classifier with several labels, the one whose probability is the reward, such as POSITIVE."""
     weight: float = 1.0
@@ -43,7 +42,7 @@ class RewardConfig(ActorPlacementConfig):
     revision: str | None = None
     """Branch, tag or commit of a reward model on the Hub."""
     trust_remote_code: bool = False
-    """Run Python code from the reward model's repository. Enable it only for authors you trust."""
+    """Run Python code from the model's repository. Enable it only for authors you trust."""
 
     @property
     def is_function(self) -> bool:
@@ -76,14 +75,14 @@ def name_reward_sources(sources: Sequence[RewardConfig]) -> list[str]:
 
 
 class RolloutConfig(ActorPlacementConfig):
-    """How rollouts are generated and rewarded in online training: RLHF and RL with verifiable rewards
-    (docs/online-training.md). Other objectives only generate completions for `data.eval`, and log their mean reward as
-    `eval/reward` (docs/evaluation.md). There's no `top_p`, `top_k` or `min_p`, because training needs probabilities
-    from the full distribution. Placement options apply to the engines, which run on the workers' nodes by default."""
+    """How rollouts are generated and rewarded in online training (docs/online-training.md). Other objectives only
+    generate completions for `data.eval`, and log their mean reward as `eval/reward` (docs/evaluation.md). There's no
+    `top_p`, `top_k` or `min_p`, because training needs probabilities from the full distribution. Placement options
+    apply to the engines, which run on the workers' nodes by default."""
 
     rewards: RewardSources = ()
-    """Functions and reward models that score the rollouts: a path, or a list of paths and mappings with `path` and
-    `weight`. The reward of a rollout is the weighted sum. Only `online_distill` works without rewards."""
+    """Functions and reward models that score the rollouts, as paths or mappings. The reward is their weighted sum. Only
+    `online_distill` works without rewards."""
     num_generations: int = Field(default=8, ge=1)
     """Rollouts per prompt (the group size). Must be at least 2, except with `online_distill`."""
     max_tokens: Annotated[int, Field(ge=1)] | Literal["auto"] = "auto"
@@ -93,10 +92,10 @@ class RolloutConfig(ActorPlacementConfig):
     """Sampling temperature."""
     environment: Annotated[NamesCode[LocalPath] | tuple[NamesCode[LocalPath], ...] | None, Mark.OWN_CHECK] = None
     """Environment that replies to the model in multi-turn rollouts: a class (`file.py:Name`) or a list of functions the
-    model can call. In Python, you can pass them directly."""
+    model can call."""
     agent: Annotated[NamesCode[LocalPath] | None, Mark.OWN_CHECK] = None
     """Your own agent, instead of `environment`: a function (`file.py:name`) that reaches the model at the URL in
-    OPENAI_BASE_URL. In Python, you can pass the function directly."""
+    OPENAI_BASE_URL."""
     max_turns: int = Field(default=8, ge=1)
     """With `environment`: maximum number of assistant turns in a rollout. If it needs more, it counts as truncated."""
     tool_timeout_s: float = Field(default=60.0, gt=0)
@@ -111,8 +110,8 @@ class RolloutConfig(ActorPlacementConfig):
     """Optimizer steps per generation batch. Higher values sync weights to the engines less often but train on older
     rollouts, which only policy gradients correct for."""
     max_staleness: int = Field(default=0, ge=0)
-    """Number of batches to generate ahead while earlier ones train. This saves time when engines and workers have
-    separate GPUs, but makes rollouts off-policy by that many batches, which only policy gradients correct for."""
+    """Number of batches to generate ahead while earlier ones train, which makes rollouts off-policy
+    (docs/online-training.md#generation-batches)."""
     num_engines: Annotated[int, Field(ge=1)] | Literal["auto"] = "auto"
     """Number of vLLM engines. `auto`: one on each worker's GPU, or a single engine on CPUs or if it needs its own GPUs
     (docs/online-training.md). With a number, the engines get their own GPUs if there are enough."""

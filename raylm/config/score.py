@@ -10,7 +10,7 @@ from raylm.config.placement import ActorPlacementConfig
 
 
 class ScoreConfig(ActorPlacementConfig):
-    """Configuration for `raylm score`: a reward model, datasets with completions, and the output.
+    """Configuration for `raylm score`.
 
     Example:
         data = (raylm.SourceConfig(path="completions.jsonl"),)
@@ -46,7 +46,7 @@ class ScoreConfig(ActorPlacementConfig):
     precision: Literal["auto", "bf16", "fp32"] = "auto"
     """Compute precision; see `training.precision`."""
     trust_remote_code: bool = False
-    """Run Python code from the reward model's repository. Enable it only for authors you trust."""
+    """Run Python code from the model's repository. Enable it only for authors you trust."""
     max_rows: int | None = Field(default=None, ge=1)
     """Maximum number of rows to score."""
     overwrite: bool = False

@@ -98,13 +98,11 @@ class ModelArgs(ActorPlacementConfig):
     """Chat template, which also sets the tokens that end a reply: a preset, a YAML file or one line, as in
     `data.template`. `auto` keeps the model's own. For a Jinja file, set `engine.chat_template` instead."""
     dtype: EngineDtype = "auto"
-    """The engine's data type. `auto` uses 16 bits where they're fast, suit the model and keep its fine-tuning update
-    (docs/exports.md#inference-precision)."""
+    """The engine's data type. `auto` uses 16 bits where they're fast and safe (docs/exports.md#inference-precision)."""
     kv_cache_gib: float = Field(default=1.0, gt=0)
     """KV cache size per replica in GiB, on machines without a GPU. On a GPU, set `engine.gpu_memory_utilization`."""
     num_replicas: Count | Bounds = 1
-    """Number of engines. `[min, max]` autoscales with the number of ongoing requests. With min 0, an idle model scales
-    to zero."""
+    """Number of engines. `[min, max]` autoscales with the number of ongoing requests."""
     target_ongoing_requests: float = Field(default=16, gt=0)
     """Target number of ongoing requests per replica when `num_replicas` is `[min, max]`."""
     downscale_delay_s: float = Field(default=600, ge=0)
@@ -121,8 +119,7 @@ class ModelArgs(ActorPlacementConfig):
     """How Ray spreads a replica's ranks across nodes with `engine.distributed_executor_backend=ray`; see
     `cluster.placement_strategy`."""
     tool_call_parser: str = Field(default="auto", min_length=1)
-    """A vLLM tool call parser, `none`, or `auto` to detect it from the chat template when that's unambiguous
-    (docs/serving.md#tool-calling)."""
+    """A vLLM tool call parser, `none`, or `auto` to detect it (docs/serving.md#tool-calling)."""
     speculation: SpeculationConfig | None = None
     """Speculative decoding: the method, and a draft model if the method needs one (docs/speculative-decoding.md)."""
     adapter: Annotated[AbsoluteLocation | None, Mark.ADAPTER] = None
@@ -132,14 +129,12 @@ class ModelArgs(ActorPlacementConfig):
     """Folder or URI (s3://, gs://, …) that contains PEFT adapter folders, or runs. Each is served
     under its name."""
     max_loras: int = Field(default=8, ge=1)
-    """Maximum number of LoRA adapters an engine keeps in memory. The least recently used is evicted. Four times as
-    many stay on the replica's disk."""
+    """Maximum number of LoRA adapters an engine keeps in memory. The least recently used is evicted."""
     max_lora_rank: Annotated[int, Field(ge=1, le=512)] | None = None
     """Maximum LoRA rank. Default: the highest rank among the adapters found at startup, or 64 if there are none. At
     least 64 for a folder of runs."""
     share_prefix_cache: bool = False
-    """Share one prefix cache across API keys. This is faster when they use the same system prompt, but lets one key
-    record what another has sent."""
+    """Share one prefix cache across API keys. This is faster, but lets a client tell what others have sent."""
     engine: dict[str, Any] = {}
     """Extra vLLM engine and server arguments, spelled with underscores, such as `enforce_eager`."""
 
@@ -212,10 +207,10 @@ class ServeArgs(ModelArgs):
     """Run separate processes that route requests to the engines. `auto` starts them for multiple models, or for limits
     shared across replicas."""
     api_key_file: Literal["none"] | AbsolutePath | None = None
-    """File containing the API key, or a YAML list of keys and their limits. Clients send the key as a bearer token,
-    except for health checks and the chat page. Default: the VLLM_API_KEY environment variable, if set. `none` sets no
-    key, even if other machines can reach the server, or when upgrading one that had a key. A VLLM_API_KEY in the
-    serving node's environment is still enforced, so unset it there too to turn authentication off."""
+    """File containing the API key, or a YAML list of keys and their limits. Health checks and the chat page need no
+    key. Default: the VLLM_API_KEY environment variable, if set. `none` sets no key, even if other machines can reach
+    the server, or when upgrading one that had a key. A VLLM_API_KEY in the serving node's environment is still
+    enforced, so unset it there too to turn authentication off."""
     allowed_hosts: HostNames = ()
     """Extra names that a server without an API key accepts in the `Host` header on loopback, such as a reverse proxy's
     name. `localhost`, IP addresses and this machine's name always work."""
@@ -248,7 +243,7 @@ class ServeArgs(ModelArgs):
 
 
 class ServeConfig(ServeArgs):
-    """Configuration for `raylm serve` and `raylm.serve`: the application, its address, and the cluster.
+    """Configuration for `raylm serve` and `raylm.serve`.
 
     Example:
         config = raylm.ServeConfig(model="runs/mine", port=8080, limits=raylm.LimitsConfig(max_concurrent=64))
@@ -282,9 +277,8 @@ class ServeConfig(ServeArgs):
     proxy). `auto` selects HAProxy if it is installed and can reach the replicas: on a single node, or if `host` is not
     a loopback address."""
     chat_affinity: bool = True
-    """Send a chat's turns to the replica that has its prefix cached, and an adapter's requests to one that has it
-    loaded, unless that replica is busy. With `false`, every request goes to the least busy replica. Needs HAProxy, and
-    doesn't apply behind the gateway."""
+    """Send a chat's turns, or an adapter's requests, to the same replica unless it's busy. With `false`, every request
+    goes to the least busy replica. Needs HAProxy (docs/serving-scale.md#chat-affinity)."""
     tls_cert_file: AbsolutePath | None = None
     """Certificate chain (PEM) for HTTPS. Needs the Python proxy, because Ray's HAProxy does not support TLS."""
     tls_key_file: AbsolutePath | None = None

@@ -28,7 +28,7 @@ class RunConfig(BaseConfig):
     output: Location = Field(default="auto", min_length=1)
     """The run's folder, such as `$SCRATCH/runs/a`. On a cluster, use a folder that all nodes share, or a URI such as
     `s3://bucket/runs/a`. `auto`: a new folder in runs/ or `run.storage_path`, named after the model and data. With
-    `resume=auto`, that name never gets a number, so the same command continues the same run."""
+    `resume=auto`, the same command continues the same run."""
     storage_path: Location | None = None
     """Absolute path that a relative `output` is resolved against. Default: the current folder. With a URI such as
     `s3://bucket/runs`, the whole run is stored there, so nodes don't need a shared file system."""
@@ -82,14 +82,14 @@ class ModelConfig(BaseConfig):
     revision: str | None = None
     """Branch, tag or commit on the Hub."""
     trust_remote_code: bool = False
-    """Run Python code from the model repository. Enable it only for authors you trust."""
+    """Run Python code from the model's repository. Enable it only for authors you trust."""
     rope: RopeConfig | None = None
     """Extends the context length with RoPE scaling. Default: the model's own scaling."""
     image_processor: dict[str, Any] = {}
-    """Options for a vision-language model's image processor, such as `do_image_splitting` or `max_pixels`. The export
-    keeps them (docs/vision.md#image-resolution). Default: the options that the model or adapter was trained with."""
+    """Options for a vision-language model's image processor, such as `do_image_splitting` or `max_pixels`. Default:
+    those used in training, which the export keeps (docs/vision.md#image-resolution)."""
     attention: Attention = "auto"
-    """Attention implementation for packed sequences. `auto` picks and logs the first that works. On a GPU, it tries
+    """Attention implementation for packed sequences. `auto` picks the first that works. On a GPU, it tries
     flash_attention_3, flash_attention_2 and `varlen` (PyTorch's FlashAttention kernels). The fallback is `segments`,
     which runs SDPA on one sequence at a time. `sdpa` and `eager` use a block-diagonal mask, and are only picked for
     models that need them."""
@@ -103,12 +103,11 @@ class ClusterConfig(WorkerPlacementConfig):
     """Workers and resources of a run."""
 
     address: str | None = None
-    """Address of a running Ray cluster. Default: RAY_ADDRESS or the current job's cluster, then your cluster from
-    `ray start`. Without one, or with `local`, Ray is started locally (docs/cluster.md#which-cluster-raylm-uses)."""
+    """Address of a running Ray cluster, or `local` for this machine. By default, raylm looks for one
+    (docs/cluster.md#which-cluster-raylm-uses)."""
     num_workers: NumWorkers = "auto"
     """Number of training workers (ranks), one per GPU. `auto`: as many free GPUs as the run needs to fit, and up to one
-    node's while each has enough work; 1 on CPUs. `[min, max]` is elastic: the run uses as many workers as fit,
-    continues with fewer if it loses one, and grows again when resources return."""
+    node's while each has enough work; 1 on CPUs. With `[min, max]`, the run shrinks and grows with the cluster."""
     on_shortage: Literal["error", "warn"] = "error"
     """What to do if a run's weights, gradients and optimizer state exceed the memory, or it's sure to fill a disk."""
     resize_interval_s: float = Field(default=60.0, ge=0)
@@ -118,8 +117,7 @@ class ClusterConfig(WorkerPlacementConfig):
     the cluster's free CPUs."""
     use_gpu: bool | Literal["auto"] = "auto"
     """Reserve one GPU per worker. `auto` does so if the matching nodes have any GPU, or if `accelerator_type` is set.
-    With too few GPUs, the run fails, or waits if the cluster can autoscale. If such a cluster has no GPU yet, you must
-    choose `true` or `false`."""
+    With too few GPUs, the run fails, or waits if the cluster can autoscale. See docs/cluster.md#choosing-nodes."""
     start_timeout_s: float = Field(default=1800.0, gt=0)
     """Seconds to wait for resources, for example while other runs are using them or the autoscaler adds nodes."""
     max_failures: int = Field(default=3, ge=0)

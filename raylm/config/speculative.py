@@ -69,9 +69,8 @@ class SpeculationConfig(BaseConfig):
     prompt_lookup_max: Annotated[int, Field(ge=1)] | None = None
     """`ngram`: maximum number of tokens to match. Default: 4, or prompt_lookup_min if that is more."""
     off_above: Annotated[int, Field(ge=1)] | Literal["auto"] | None = "auto"
-    """Pause speculation while more than this many requests are running; null never pauses. `auto`: null on a GPU. A CPU
-    has less spare compute, so drafts get shorter as more requests run at once, and stop above 8. With vLLM 0.32,
-    `suffix` can't pause. `benchmarks/speculation.py` shows when speculation stops helping."""
+    """Pause speculation while more than this many requests are running; null never pauses. `auto`: null on a GPU, and 8
+    on a CPU (docs/speculative-decoding.md#under-load)."""
 
     @field_validator("method")
     @classmethod

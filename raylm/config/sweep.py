@@ -137,10 +137,9 @@ class SearchConfig(BaseConfig):
     """How each trial's hyperparameters are chosen."""
 
     name: Literal["auto", "walk", "grid", "random", "optuna"] = "auto"
-    """`walk`: finds the best learning rate for each combination of the other settings, in steps of a factor of three
-    from the default. `grid`: all combinations. `random`: random samples. `optuna`: learns from earlier trials (TPE,
-    arXiv:1206.2944 and 2304.11127). `auto`: `random` for ranges, `grid` if the space lists the learning rates or
-    there's a scheduler, and otherwise `walk`."""
+    """`walk`: finds the best learning rate for each combination of the other settings. `grid`: all combinations.
+    `random`: random samples. `optuna`: learns from earlier trials (TPE, arXiv:1206.2944 and 2304.11127). `auto`:
+    `random` for ranges, `grid` if the space lists the learning rates or there's a scheduler, and otherwise `walk`."""
     max_rates: int = Field(default=6, ge=1)
     """`walk`: maximum number of learning rates for each combination."""
     startup_trials: int = Field(default=8, ge=1)
@@ -213,9 +212,8 @@ class SweepConfig(BaseConfig):
     set: DottedSettings = {}
     """Overrides for `base`, by dotted key. On the command line, just pass `key=value`."""
     output: Location = Field(default="auto", min_length=1)
-    """Folder for trials, results and the best checkpoint. On a cluster, use a folder that all nodes share, or a URI
-    such as `s3://bucket/sweeps/a`. A relative one is below `run.storage_path` if that's set. `auto`: the first unused
-    of runs/sweep, runs/sweep-2, and so on."""
+    """Folder for trials, results and the best checkpoint. It can be a URI or relative to `run.storage_path`, like
+    `run.output`. `auto`: the first unused of runs/sweep, runs/sweep-2, and so on."""
     space: Space = {}
     """Search space, mapping dotted training settings to the values to try. In a list of alternatives, the first whose
     `when` matches is used. On the command line, `optimizer=[adamw,lion]` adds a setting too."""

@@ -30,7 +30,7 @@ from raylm.storage.filesystem import RUN_SCHEMES, get_scheme
 
 
 class TrainConfig(BaseConfig):
-    """Configuration for `raylm train`, for the CLI, the SDK and jobs.
+    """Configuration for `raylm train`.
 
     Example:
         model = raylm.ModelConfig(path="HuggingFaceTB/SmolLM2-135M-Instruct")

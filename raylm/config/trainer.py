@@ -67,13 +67,11 @@ class TrainerConfig(BaseConfig):
     """A training run's method, strategy, batch size and length."""
 
     method: Literal[tuple(METHODS)] = "lora"  # type: ignore[valid-type]
-    """What to train. `full`: all weights (full fine-tuning). `lora`: low-rank adapters (see the `lora` section).
-    `qlora`: LoRA on decoder blocks quantized to 4 bits. `lisa`: a few decoder blocks at a time (see the `lisa`
-    section). `trainable_tokens`: only the input and output embeddings of tokens added by `raylm vocab extend`."""
+    """Which weights to train (docs/methods.md). `lora` and `lisa` have their own sections. `trainable_tokens` trains
+    only the embeddings of tokens added by `raylm vocab extend`."""
     strategy: Literal["auto", "single", "ddp", "fsdp", "deepspeed"] = "auto"
     """How training is distributed across ranks. `fsdp` and `deepspeed` shard weights, gradients and optimizer state,
-    and each has its own section. `auto`: `single` or `ddp` if the run fits without sharding. Otherwise, ZeRO-3 for full
-    fine-tuning where it supports the settings and fits, and `fsdp` for everything else."""
+    and each has its own section. `auto` only shards a run that wouldn't fit otherwise (docs/multi-gpu.md)."""
     num_epochs: Annotated[float, Field(gt=0)] | Literal["auto"] | None = "auto"
     """Number of passes over the data, such as 2 or 0.5. `auto`: 1 for a large dataset. A small one gets up to 5
     (docs/training.md), or enough for 100 steps in online training. `null`: 1. With `max_steps`, both repeat the data as
@@ -82,8 +80,7 @@ class TrainerConfig(BaseConfig):
     """Number of optimizer steps. If `num_epochs` is a number too, the run ends at whichever comes first."""
     global_batch_size: Annotated[int, Field(ge=1)] | Literal["auto"] = "auto"
     """Examples per optimizer step, across all workers: conversations, preference pairs, chunks of text, or prompts in
-    online training. `auto` grows with the dataset, from 4 for 300 examples to about 500 for a million
-    (docs/training.md), and is 8 in online training."""
+    online training. `auto` grows with the dataset (docs/training.md), and is 8 in online training."""
     micro_batch_tokens: Annotated[int, Field(ge=1)] | Literal["auto"] = "auto"
     """Maximum tokens in a micro-batch, which trades memory for speed without changing the results.
     Examples are packed up to this limit, and gradients accumulate over the micro-batches. A longer example gets one to
@@ -96,13 +93,11 @@ class TrainerConfig(BaseConfig):
     precision: Precision = "auto"
     """`bf16`: autocast over fp32 master weights. `fp16`: the same with dynamic loss scaling, on GPUs. `auto`: bf16 if
     the device supports it natively (GPUs since 2020, CPUs with AMX or AVX512-BF16) and it suits the model
-    (docs/training.md#precision); otherwise fp16 on GPUs (fp32 with `deepspeed`, or for models that overflow in fp16,
-    such as Gemma 3) and fp32 on CPUs."""
+    (docs/training.md#precision); otherwise fp16 on GPUs if the model and strategy allow it, or else fp32."""
     gradient_checkpointing: bool | Annotated[int, Field(ge=1)] | Literal["auto", "offload"] = "auto"
-    """Save memory by recomputing activations in the backward pass, which takes 25% to 40% longer. A number n
-    checkpoints every nth decoder block, starting with the first. `offload` also moves block inputs to host memory.
-    `auto`: off for CPUs. On GPUs, the fastest of `false`, 2 and `true` that fits, with a restart as `true` if the run
-    is out of memory after all. `raylm plan` shows the choice. Results are the same either way."""
+    """Save memory by recomputing activations in the backward pass. A number n checkpoints every nth decoder block, and
+    `offload` also moves block inputs to host memory. `auto`: off on CPUs, and on GPUs, the fastest choice that fits
+    (docs/memory.md#gradient-checkpointing)."""
     freeze: tuple[str, ...] = ()
     """Parameters to freeze with `full` or `lisa`, as patterns for parts of their names, such as `embed_tokens` or
     `layers.0`. `*` is a wildcard: `norm` matches the final norm, and `*norm` matches every norm. A pattern that matches
@@ -117,12 +112,11 @@ class TrainerConfig(BaseConfig):
     """Use faster forms of LoRA layers and, in bf16 and fp16, of RMSNorm and rotary embeddings. They differ only in
     rounding. `false` runs the original code from Transformers and PEFT. You can change it when resuming."""
     compile: bool | Literal["auto"] = "auto"
-    """Compile each decoder block with torch.compile. The first step takes minutes, but later steps are faster. Needs a
-    C++ compiler on CPUs. Not available with `deepspeed` or `qlora`. `auto`: on for most GPU runs that are planned to
-    take over ten minutes, which restart with it off if it fails (docs/training.md#compilation)."""
+    """Compile each decoder block with torch.compile. Needs a C++ compiler on CPUs. `auto`: on for most long GPU runs
+    (docs/training.md#compilation)."""
     check_gradients: bool | Literal["auto"] = "auto"
-    """Before the first step, check a short sequence's gradients against unfused attention and plain cross-entropy
-    (docs/training.md). `auto`: only on GPUs. You can change it when resuming."""
+    """Check the gradients against plain PyTorch before the first step (docs/training.md#the-gradient-check). `auto`:
+    only on GPUs. You can change it when resuming."""
     profile_steps: tuple[Annotated[int, Field(ge=1)], ...] = ()
     """Steps to record with torch.profiler, such as `[10, 11, 12]`. Each rank saves its traces in
     `output`/profiler-traces. You can change it when resuming."""
@@ -145,8 +139,7 @@ class TrainerConfig(BaseConfig):
     """Stop after this many seconds, then validate (unless early stopping is on), checkpoint and export. The clock
     starts at launch, so it includes data loading."""
     callbacks: tuple[NamesCode[LocalPath], ...] = ()
-    """Custom callback classes: `file.py:Name` or `package.module:Name` (docs/training.md). In Python, you can pass
-    classes or instances directly."""
+    """Custom callback classes: `file.py:Name` or `package.module:Name` (docs/training.md)."""
 
     @property
     def batch_size(self) -> int:
@@ -193,11 +186,11 @@ class OptimizerConfig(BaseConfig):
     MAIN_SETTING = "name"
 
     name: Annotated[NamesCode[str], Mark.OR_BUILT_IN] = "adamw"
-    """A name from `raylm optim list`, or your own `torch.optim.Optimizer` as `file.py:Class` or `package.module:Class`.
-    In Python, you can pass the class itself."""
+    """A name from `raylm optim list`, or your own `torch.optim.Optimizer` as `file.py:Class` or
+    `package.module:Class`."""
     learning_rate: Annotated[float, Field(gt=0)] | Literal["auto"] = "auto"
-    """Peak learning rate. `auto` depends on the method, objective, optimizer, model and batch, such as 2e-4 for LoRA on
-    an 8B model (docs/training.md). A resumed run keeps its rate unless you set a number."""
+    """Peak learning rate. `auto` depends on the method, objective, optimizer, model and batch (docs/training.md). A
+    resumed run keeps its rate unless you set a number."""
     weight_decay: float = Field(default=0.0, ge=0)
     """Weight decay of matrices, decoupled or L2 depending on the optimizer. Norms and biases never decay."""
     decay_embeddings: bool = True
@@ -297,8 +290,8 @@ class LoraConfig(BaseConfig):
     alpha_pattern: dict[str, Annotated[float, Field(gt=0)]] = {}
     """Per-module alphas, matched like `rank_pattern`."""
     modules_to_save: tuple[str, ...] = ()
-    """Modules to train in full and save with the adapter, such as `[embed_tokens, lm_head]` or `norm`. Tied embeddings
-    stay tied. vLLM can then serve the exported model, but not the adapter."""
+    """Modules to train in full and save with the adapter, such as `[embed_tokens, lm_head]` or `norm`. vLLM can then
+    serve the exported model, but not the adapter."""
     trainable_tokens: bool = True
     """Also train and save the embeddings of tokens added by `raylm vocab extend`. If false, the model won't learn
     them."""
@@ -349,9 +342,8 @@ class DeepspeedConfig(BaseConfig):
     offload_param: bool = False
     """Keep the sharded weights in host memory (stage 3)."""
     config: LocalPath | dict[str, Any] | None = None
-    """Your own DeepSpeed configuration, as a JSON file path or inline. Implies `training.strategy=deepspeed`. It
-    supplies ZeRO tuning, plus the stage, offloading, precision and schedule type unless you set them. Batch sizes, the
-    optimizer and warmup come from raylm's settings (docs/multi-gpu.md#your-deepspeed-file)."""
+    """Your own DeepSpeed configuration, as a JSON file path or inline. Implies `training.strategy=deepspeed`. Settings
+    that you give raylm override it (docs/multi-gpu.md#your-deepspeed-file)."""
 
     @model_validator(mode="after")
     def check_offload(self) -> Self:
@@ -426,6 +418,6 @@ class ExportConfig(BaseConfig):
     """Weights to export: `last` (after the last step) or `best` (see `checkpoint.metric`). `auto`: `best` with
     `training.early_stopping_patience`, else `last`."""
     dtype: ExportDtype = "auto"
-    """Data type of the exported weights. `auto` uses the base model's type, or the smallest wider one (fp16, fp32) if
-    rounding would keep less than 90% of the fine-tuning update. Reward models use fp32. Tensors that a 16-bit base
-    model stores in fp32, such as router biases, always stay fp32."""
+    """Data type of the exported weights. `auto` uses the base model's type, unless that would round the update away
+    (docs/exports.md#export-precision). Reward models use fp32. Tensors that a 16-bit base model stores in fp32, such as
+    router biases, always stay fp32."""

@@ -18,7 +18,7 @@ def _normalize_origin(origin: str) -> str:
 
 
 class UiConfig(BaseConfig):
-    """Configuration for `raylm ui`: the runs folder, and what users of the web UI and its API may do.
+    """Configuration for `raylm ui`.
 
     Example:
         config = raylm.UiConfig(folder="runs", read_only=True)

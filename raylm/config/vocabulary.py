@@ -10,7 +10,7 @@ from raylm.config.shared import ModelConfig
 
 
 class VocabularyConfig(BaseConfig):
-    """Configuration for `raylm vocab extend`, which adds tokens to a tokenizer and its model.
+    """Configuration for `raylm vocab extend`.
 
     Example:
         config = raylm.VocabularyConfig(model="openai-community/gpt2", tokens=("raylm",), output="extended")
@@ -25,7 +25,7 @@ class VocabularyConfig(BaseConfig):
     revision: str | None = None
     """Branch, tag or commit on the Hub."""
     trust_remote_code: bool = False
-    """Run Python code from the model repository. Enable it only for authors you trust."""
+    """Run Python code from the model's repository. Enable it only for authors you trust."""
     encoding: Encoding = None
     """Encoding of the files in `corpus` that aren't Unicode, as in `encoding=cp1252`."""
     corpus: Sources = ()

@@ -20,7 +20,8 @@ INTRODUCTION = """\
 
 This page lists every command and its options. To see the same in your terminal, run `raylm COMMAND --help`.
 
-Commands with [settings](configuration.md) all read them the same way:
+Most commands take [settings](configuration.md), as in `raylm COMMAND [MODEL] [key=value ...] [options]`, and all read
+them the same way:
 
 - `MODEL` is a Hub ID, folder, URI or run, or a YAML file with settings. You can also leave it out and write `model=…`.
 - `learning_rate=1e-4`, `--learning-rate 1e-4` and `--learning_rate=1e-4` mean the same, as does the Python keyword.
@@ -86,7 +87,7 @@ def format_command(command: argparse.ArgumentParser) -> list[str]:
         name = next(name for name, kind in COMMAND_CONFIGS.items() if kind is find_class(config_class))
         description += f" See its [settings](configuration.md#raylm-{name.replace(' ', '-')})."
     lines = [f"## `{command.prog}`", "", description, ""]
-    if usage != [command.prog]:
+    if " ".join(usage).removeprefix(command.prog) not in ("", " [MODEL] [key=value ...] [options]"):
         lines += ["```text", " ".join(usage), "```", ""]
     if rows:
         lines += ["| argument | description |", "|---|---|", *rows, ""]

@@ -21,6 +21,8 @@ A setting whose default is `null` accepts `null` as well as its type."""
 HEADER = "| setting | type | default | description |\n|---|---|---|---|"
 MIN_SHARED = 3
 """Fewer shared settings are easier to read in place than behind a link."""
+MAX_LISTED = 20
+"""More shared settings aren't named if the section has every setting of the earlier table."""
 
 
 def reference() -> str:
@@ -72,10 +74,13 @@ def list_rows(kind: type) -> dict[str, dict[str, str]]:
 def refer_to_shared(rows: dict[str, str], printed: dict) -> tuple[dict[str, str], list[str]]:
     """Returns the rows to print, and sentences that link the others to the earlier tables that have them."""
     sentences = []
+    present = set(rows)
     for anchor, (title, earlier) in printed.items():
         shared = [name for name, row in rows.items() if earlier.get(name) == row]
         if len(shared) >= MIN_SHARED:
             names = ", ".join(f"`{name}`" for name in shared)
+            if len(shared) > MAX_LISTED and present >= set(earlier):
+                names = "all of its other settings"
             sentences.append(f"Shared with [`{title}`](#{anchor}): {names}.")
             rows = {name: row for name, row in rows.items() if name not in shared}
     return rows, sentences
