@@ -32,7 +32,7 @@ MODELS = {
             "vocab_size_per_layer_input": 0,
         },
     },
-    "head": {  # in the format of the EAGLE-3 head in docs/models.md
+    "head": {  # in the format of the EAGLE-3 head in docs/speculative-decoding.md
         "architectures": ["Eagle3Speculator"],
         "speculators_model_type": "eagle3",
         "speculators_config": {"algorithm": "eagle3"},

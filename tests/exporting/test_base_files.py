@@ -1,6 +1,6 @@
 """Written models have the names, shapes and data types of their base's files, and the bytes of untrained tensors.
 
-`pytest tests/exporting/test_base_files.py -k docs --write-docs` writes the second table of docs/models.md.
+`pytest tests/exporting/test_base_files.py -k docs --write-docs` writes the list of tested forms in docs/models.md.
 """
 
 import logging
@@ -32,24 +32,21 @@ from tests.support.tiny_model import build_tokenizer
 from tests.trainer.support import CPU, Rows, make_config
 
 DOCS = Path(__file__).parents[2] / "docs" / "models.md"
-DESCRIPTIONS = {
-    "qwen3_tied": ("Qwen 3, small sizes", "a tied output layer that is stored too"),
-    "qwen3_moe": ("Qwen 3 MoE", "a tensor for each expert"),
-    "mixtral": ("Mixtral", "a tensor for each expert, under older names"),
-    "qwen3_5_one_file": ("Qwen 3.5, small sizes", "fp32 and bf16 tensors in one file, an MTP layer, a vision tower"),
-    "qwen3_5": ("Qwen 3.5", "fp32 tensors in a later file, an MTP layer, a vision tower"),
-    "qwen3_5_moe": ("Qwen 3.5 MoE", "fused experts, fp32 tensors, an MTP layer, a vision tower"),
-    "glm4_moe": ("GLM 4.5", "fp32 biases of routers, an MTP layer"),
-    "gemma4_e": (
-        "Gemma 4 E2B and E4B",
-        "two sizes of heads, unused projections, embeddings for each layer, an audio tower",
-    ),
-    "gemma4_moe": ("Gemma 4 26B-A4B", "two sizes of heads, fused experts"),
-    "gpt_oss": ("GPT-OSS", "MXFP4 experts"),
-    "qwen3_moe_fp8": ("Qwen 3 MoE in FP8", "FP8 weights with a scale for each block"),
-    "deepseek_v3": ("DeepSeek V3", "FP8 weights with partial blocks, fp32 biases of routers, an MTP layer"),
+MODEL_NAMES = {
+    "qwen3_tied": "small Qwen 3",
+    "qwen3_moe": "Qwen 3 MoE",
+    "mixtral": "Mixtral",
+    "qwen3_5_one_file": "small Qwen 3.5",
+    "qwen3_5": "Qwen 3.5",
+    "qwen3_5_moe": "Qwen 3.5 MoE",
+    "glm4_moe": "GLM 4.5",
+    "gemma4_e": "Gemma 4 E2B and E4B",
+    "gemma4_moe": "Gemma 4 26B-A4B",
+    "gpt_oss": "GPT-OSS",
+    "qwen3_moe_fp8": "Qwen 3 MoE in FP8",
+    "deepseek_v3": "DeepSeek V3",
 }
-"""Name of a form -> its models, and the special properties of its files."""
+"""Name of a form -> the models that are published in it."""
 FULLY_TRAINED = ("qwen3_tied", "qwen3_5_moe", "glm4_moe", "gemma4_e", "gpt_oss")
 FULL = "training.method=full"
 SHORT = ("training.max_steps=1", "training.global_batch_size=8", "optimizer.learning_rate=2e-2")
@@ -161,14 +158,14 @@ def test_full_training_keeps_the_form(
 
 
 def test_the_docs_list_the_tested_forms(request: pytest.FixtureRequest) -> None:
-    table = "| Models | Checkpoint quirks | `full` |\n|---|---|---|\n"
-    for name in FORMS:
-        table += f"| {' | '.join(DESCRIPTIONS[name])} | {'yes' if name in FULLY_TRAINED else 'not tested'} |\n"
+    full = ", ".join(MODEL_NAMES[name] for name in FORMS if name in FULLY_TRAINED)
+    lora = ", ".join(MODEL_NAMES[name] for name in FORMS if name not in FULLY_TRAINED)
+    items = f"- **With LoRA and full fine-tuning:** {full}.\n- **With LoRA only:** {lora}.\n"
     text = DOCS.read_text(encoding="utf-8")
-    expected = re.sub(r"(?s)(?<=<!-- forms -->\n).*(?=<!-- end forms -->)", table, text)
+    expected = re.sub(r"(?s)(?<=<!-- forms -->\n).*(?=<!-- end forms -->)", items, text)
     if request.config.getoption("--write-docs"):
         DOCS.write_text(expected, encoding="utf-8")
-    assert table in DOCS.read_text(encoding="utf-8"), "run this test with --write-docs"
+    assert items in DOCS.read_text(encoding="utf-8"), "run this test with --write-docs"
 
 
 FREEZE = "training.freeze=[mlp, embed_tokens]"

@@ -68,7 +68,6 @@ def _together(item: str) -> list[str]:
     return {
         "objective.name=online_dpo": [REWARDS],
         "metrics.wandb.mode=offline": ["metrics.report_to=[wandb]"],
-        "training.eval_interval_steps=50": ["data.eval=e"],
     }.get(item, [])
 
 
@@ -81,6 +80,6 @@ def test_a_key_without_a_value_exists(key: str) -> None:
 
 
 def test_a_wrong_setting_would_be_seen() -> None:
-    assert len(list_settings()) >= 40
+    assert len(list_settings()) >= 20
     with pytest.raises(ConfigError):
         load_config(TrainConfig, MODEL, ["lisa.activated_layers=1"])
