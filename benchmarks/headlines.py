@@ -26,8 +26,8 @@ HEADLINES = (
     ),
     Headline(
         title="LoRA memory",
-        script="lora_memory",
-        quantity="peak memory, MiB",
+        script="whole_command",
+        quantity="peak memory, MiB, all lengths",
         better="lower",
         other="LMFlow",
     ),

@@ -53,7 +53,6 @@ CHART = ROOT / "docs/images/benchmarks.svg"
 DATA = os.environ.get("RAYLM_SHARED", "")
 RUNS = {
     "whole_command": "--data DATA/llamafactory-demo/alpaca_en_demo.json --rounds 3 --other-rounds 1",
-    "lora_memory": "--data DATA/llamafactory-demo/alpaca_en_demo.json --rounds 3",
     "training_steps": "--data DATA --rounds 3",
     "alignment_vs_trl": "--objective dpo --rounds 3 --steps 2 --pairs 4 --keep-memory",
     "grpo_vs_trl": "--rounds 3",
@@ -202,8 +201,8 @@ def describe_script(name: str, template: jinja2.Template) -> str:
 
 
 def shorten_machine(name: str) -> str:
-    """Returns a machine's description without the filler in Intel's model names."""
-    return re.sub(r"\(R\)| Processor( @)?", "", name)
+    """Returns a machine's description without the usual two cores, and the filler in Intel's model names."""
+    return re.sub(r"\b2 cores of |\(R\)| Processor( @)?", "", name)
 
 
 def find_headline(script: str) -> Headline:

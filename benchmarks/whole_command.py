@@ -18,7 +18,8 @@ on the answers of 32 other short rows.
 
 The last line of stdout is one JSON object.
 
-raylm's steps are also about a tenth faster than LMFlow's on equally many tokens, for a reason that we haven't isolated.
+raylm keeps rows whole, so on rows of all lengths, its largest pass has 890 tokens to LMFlow's 641. That costs memory,
+which it saves by holding one copy of the logits, and with LoRA layers that make fewer temporary tensors.
 """
 
 import argparse
@@ -32,7 +33,7 @@ import tempfile
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
-from itertools import count
+from itertools import count, product
 from operator import itemgetter
 from pathlib import Path
 from statistics import median
@@ -125,7 +126,7 @@ class TrainCommand:
         return f"{self.method}, {self.data.name}: {self.tool}"
 
     @property
-    def has_target(self) -> bool:
+    def is_headline(self) -> bool:
         return self.method == "LoRA" and self.tool in ("raylm", "LMFlow")
 
 
@@ -345,19 +346,15 @@ def warm_up(lmflow_python: str | None = None, llamafactory_python: str | None = 
 
 
 def compare_with_lmflow(costs: Mapping[str, Sequence[dict[str, float]]]) -> dict[str, object]:
-    """Returns the rounds of the LoRA commands that have a target, and the medians of their ratios."""
-    targets = [
-        ("CPU seconds, short rows", "short rows", "CPU seconds", 0.8),
-        ("CPU seconds, all lengths", "all lengths", "CPU seconds", 1.1),
-        ("CPU seconds from the last step to exit", "short rows", "last step to exit", 3),
-    ]
+    """Returns the rounds of raylm's and LMFlow's LoRA commands, and the medians of their ratios."""
     ratios = {}
     rounds = {}
-    for quantity, data, column, target in targets:
+    for column, data in product(("CPU seconds", "peak memory, MiB"), ("short rows", "all lengths")):
+        quantity = f"{column}, {data}"
         sides = {tool: costs[f"LoRA, {data}: {tool}"] for tool in ("raylm", "LMFlow")}
         rounds[quantity] = summarize_rounds(sides, itemgetter(column))
-        ratio = median(ours / theirs for ours, theirs in zip(*rounds[quantity].values(), strict=True))
-        ratios[f"raylm / LMFlow, LoRA: {quantity} (target: at most {target})"] = ratio
+        pairs = zip(*rounds[quantity].values(), strict=True)
+        ratios[f"raylm / LMFlow, LoRA: {quantity}"] = median(ours / theirs for ours, theirs in pairs)
     return {**ratios, "rounds": rounds}
 
 
@@ -405,8 +402,8 @@ def main() -> None:
 
     commands = list_commands(short, mixed, options)
     costs: dict[str, list[dict[str, float]]] = {command.name: [] for command in commands}
-    for has_target, num_rounds in ((False, options.other_rounds), (True, options.rounds)):
-        sides = {command.name: partial(measure, command) for command in commands if command.has_target == has_target}
+    for is_headline, num_rounds in ((False, options.other_rounds), (True, options.rounds)):
+        sides = {command.name: partial(measure, command) for command in commands if command.is_headline == is_headline}
         costs |= take_turns(sides, num_rounds)
     for name, rounds in costs.items():
         medians = {column: median(measured[column] for measured in rounds) for column in rounds[0]}

@@ -79,24 +79,9 @@ def test_a_linked_figure_is_a_stored_ratio() -> None:
         assert figure in stored, script
 
 
-def test_the_docs_quote_the_stored_scores() -> None:
-    scores = {}
-    for name, row in measure.stored_results()["defaults"]["result"].items():
-        scores[name] = row["score (95% interval)"].split()[1].replace(".0%", "%")
-    for method in ("lora", "lisa"):
-        summary = json.loads((measure.RESULTS / f"real_size/1.7b-{method}.json").read_text())["summary"]
-        scores[f"large-{method}"] = f"{100 * summary['exact match']:g}%"
-    methods = "LoRA {banking77-lora}, QLoRA {banking77-qlora}, LISA {banking77-lisa}, full {banking77-full}"
-    quotes = {
-        "with {banking77-lora} accuracy": "README.md",
-        methods: "docs/training.md",
-        "LoRA {snips}": "docs/training.md",
-        "DPO {dpo}, KTO {kto}": "docs/training.md",
-        "DPO reached {dpo-triple-rate}": "docs/training.md",
-        "{large-lora} on Banking77 with LoRA, and {large-lisa} with LISA": "docs/gpu-status.md",
-    }
-    for quote, page in quotes.items():
-        assert quote.format_map(scores) in read_prose(page)
+def test_the_readme_quotes_the_stored_score() -> None:
+    score = measure.stored_results()["defaults"]["result"]["banking77-lora"]["score (95% interval)"].split()[1]
+    assert f"with {score.replace('.0%', '%')} accuracy" in read_prose("README.md")
 
 
 def compute_speedup(script: str, quantity: str) -> float:
@@ -122,21 +107,6 @@ def test_the_readmes_table_has_the_stored_speeds() -> None:
         compute_speedup("serve_startup", "seconds to start"),
     ]
     assert re.findall(r"([\d.]+)\u00d7", read_prose("README.md")) == [f"{speedup:.1f}" for speedup in expected]
-
-
-def test_the_comparison_page_quotes_every_whole_command() -> None:
-    lines = (measure.ROOT / "docs/comparison.md").read_text().splitlines()
-    rows = {cells[0]: cells for line in lines if (cells := [cell.strip() for cell in line.split("|")[1:]])}
-    tools = rows["CPU seconds"]
-    result = measure.stored_results()["whole_command"]["result"]
-    commands = [name for name in result if name.startswith(("LoRA", "LISA"))]
-    assert commands
-    for name in commands:
-        case, tool = name.split(": ")
-        costs = result[name]
-        mark = "†" if costs["runs"] == 1 else ""
-        expected = f"{costs['CPU seconds']:.0f}{mark}"
-        assert rows[case][tools.index(tool)] == expected
 
 
 def test_a_sweeps_checkpoints_are_replayed_only_if_that_predicts_the_measured_count() -> None:

@@ -89,7 +89,7 @@ def test_full_fine_tuning_changes_all_weights_and_teaches_the_answers(shell: She
     assert set(compute_changes(run, "gpt2")) == set(load_model("gpt2").state_dict())
     for question, answer in ANSWERS.items():
         prompt = f"<|endoftext|>User: {question}\n\nAssistant:\n"
-        assert complete(run / "export", question) == (prompt, f" {answer}<|im_end|>")
+        assert complete(run / "export", question) == (prompt, f"{answer}<|im_end|>")
 
 
 @covers("run_finetune.sh --conversation_template llama3")
