@@ -92,7 +92,6 @@ class DatasetPrompt:
     """A conversation with assistant turns to generate, or a text to continue.
 
     Attributes:
-        id: The row's own id, or None.
         messages: The turns of the row before the last completion.
         completion_positions: Indices in `messages` at which a completion is generated. The last one is `len(messages)`.
         tools: In the form that chat templates expect.
@@ -104,7 +103,6 @@ class DatasetPrompt:
         ignored_columns: The row's columns that have a value, but are neither in the prompt nor in `expected`.
     """
 
-    id: str | int | None
     messages: tuple[Message, ...] = ()
     completion_positions: tuple[int, ...] = ()
     tools: tuple[Tool, ...] = ()
@@ -196,7 +194,7 @@ class PromptParser:
         for name, cell in row.items():  # parsing has checked only the prompt and its answer
             if isinstance(cell, UnusableText) and (name in ("reference", *self.columns) or self.use.uses(name)):
                 raise RowProblem(cell.problem)
-        prompt = DatasetPrompt(get_row_id(row), reference=row.get("reference"), ignored_columns=parsed.ignored_columns)
+        prompt = DatasetPrompt(reference=row.get("reference"), ignored_columns=parsed.ignored_columns)
         expected = _get_separate_completion(parsed)
         wants_chat = self.template != AUTO or bool(self.system) or self._resolve_format(declared_format) == LINES
         if self.template == PLAIN or (parsed.kind == "text" and self.use.has_rewards and not wants_chat):

@@ -141,11 +141,6 @@ class RunDir:
         return self.ranks / f"attempt-{self.token}"
 
     @property
-    def is_open(self) -> bool:
-        """Whether an attempt is under way or was killed. Unlike the lock, this works on any file system."""
-        return any(self.ranks.glob("attempt-*"))
-
-    @property
     def scratch(self) -> Path:
         """Folder for copies of rows that aren't cached. It exists only while the run is training."""
         return self.path / "copied-rows"

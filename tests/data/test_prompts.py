@@ -15,7 +15,7 @@ from raylm.data.detection.resolve import list_files
 from raylm.data.files import readers
 from raylm.data.files.readers import RawRow
 from raylm.data.problems import RowProblem, as_row_problem
-from raylm.data.prompts import DatasetPrompt, PromptParser
+from raylm.data.prompts import DatasetPrompt, PromptParser, get_row_id
 from raylm.data.schema import IMAGE_MARK
 from raylm.data.templates.resolve import load_chat_template
 from raylm.data.tokenization.prompt_encoder import PromptEncoder
@@ -108,15 +108,19 @@ def test_each_user_turn_of_mt_bench_gets_a_completion() -> None:
     assert question.reference == ["b", "d"]
 
 
-def test_tools_and_ids_travel() -> None:
+def test_tools_travel() -> None:
     tools = [{"type": "function", "function": {"name": "f"}}]
     call = {"function": {"name": "f", "arguments": '{"a": "é"}'}}
     messages = [turn("user", "a"), turn("assistant", "", tool_calls=[call]), turn("tool", "3")]
-    question = asked({"id": 5, "messages": messages, "tools": tools})
-    assert (question.id, list(question.tools), question.completion_positions) == (5, tools, (3,))
+    question = asked({"messages": messages, "tools": tools})
+    assert (list(question.tools), question.completion_positions) == (tools, (3,))
     assert question.messages[1]["tool_calls"][0]["function"]["arguments"] == {"a": "é"}
-    assert asked({"uid": "u", "text": "a"}, columns={"id": "uid"}).id == "u"
-    assert asked({"id": True, "text": "a"}).id is None
+
+
+def test_a_rows_id_is_text_or_a_number() -> None:
+    assert [get_row_id({"id": value}) for value in (5, "u", True, "")] == [5, "u", None, None]
+    parser = PromptParser(format="auto", columns={"id": "uid"}, template="auto", role_map={}, system=None, turns="last")
+    assert get_row_id(parser.load('{"uid": "u", "text": "a"}')) == "u"
 
 
 @pytest.mark.parametrize(

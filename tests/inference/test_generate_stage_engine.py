@@ -15,10 +15,23 @@ from raylm.data.files.readers import read_rows
 from raylm.data.tokenization.prompt_encoder import PromptEncoder
 from raylm.engines.vllm_engine import make_engine_environment
 from raylm.errors import ConfigError, RaylmError
+from raylm.inference.backends.vllm_loop import EngineLoop
 from raylm.inference.batches import split_into_batches
 from tests.support.vllm_programs import VllmPrograms
 
 MAX_MODEL_LEN = 128
+
+
+class CountingLoop(EngineLoop):
+    """Counts the engine's steps, and sums the running requests over them."""
+
+    steps = 0
+    scheduled = 0
+
+    def _step(self) -> None:
+        self.steps += 1
+        self.scheduled += len(self._running)
+        super()._step()
 
 
 class Holder:
@@ -26,14 +39,13 @@ class Holder:
 
     def __init__(self, folder: str) -> None:
         from raylm.engines.vllm_engine import load_engine
-        from raylm.inference.backends.vllm_loop import EngineLoop
 
         # Random weights would write white space for ever, which JSON allows.
         options = {"structured_outputs_config": {"backend": "xgrammar", "disable_any_whitespace": True}}
         load = partial(
             load_engine, folder, dtype="float32", max_model_len=MAX_MODEL_LEN, seed=0, use_gpu=False, options=options
         )
-        self._loop = EngineLoop(lambda: load().llm_engine)
+        self._loop = CountingLoop(lambda: load().llm_engine)
 
     def generate_batches(self, config: GenerateConfig, batch_size: int, done: list[tuple[int, int]]) -> Any:
         """Generates several batches at the same time. Returns them and the mean number of requests per engine step, or

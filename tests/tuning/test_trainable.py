@@ -42,6 +42,10 @@ class Counter(raylm.Callback):
 """
 
 
+def is_open(run: RunDir) -> bool:
+    return any(run.ranks.glob("attempt-*"))
+
+
 @pytest.fixture
 def start(sweep: dict[str, Any], tmp_path: Path) -> Iterator[Start]:
     def start_trial(trial: Trial, overrides: dict[str, object]) -> RunningTrial:
@@ -292,7 +296,7 @@ def test_a_reused_actor_stops_its_trial_and_forgets_the_users_global_variables(
         result = actor.train()
         assert (result["step"], result["my/count"], result["done"]) == (2, 2, False)
         assert (result["trial"].number, result["train/learning_rate"]) == (number, rate)
-    assert not RunDir(tmp_path / "sweep/trials/0000").is_open
+    assert not is_open(RunDir(tmp_path / "sweep/trials/0000"))
     last = actor.train()
     assert (last["step"], last["my/count"], last["done"]) == (4, 4, True)
     assert last["eval/loss"] == read_losses(Path(last["run_dir"]))[-1][2]
@@ -339,7 +343,7 @@ def test_a_trial_that_the_scheduler_stops_ends_after_its_save(
     write_trial(tmp_path / "sweep", Trial(1, {}, "finished", reports=make_reports([rival_loss])))
     run = RunDir(Path(actor.train()["run_dir"]))
     actor.save_checkpoint("unused")
-    assert (run.is_open, list_saved_steps(run.path), read_losses(run.path)[-1][0]) == (False, saved, 2)
+    assert (is_open(run), list_saved_steps(run.path), read_losses(run.path)[-1][0]) == (False, saved, 2)
 
 
 def test_a_stop_fails_if_new_workers_report_instead(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -357,10 +361,10 @@ def test_a_paused_trial_saves_even_if_it_is_losing_and_frees_its_run(actor: Swee
     write_trial(tmp_path / "sweep", Trial(1, {}, "finished", reports=make_reports([0])))
     write_trial(tmp_path / "sweep", Trial(0, {}))
     run = RunDir(Path(actor.train()["run_dir"]))
-    assert run.is_open
+    assert is_open(run)
     (run.path / STOP_FILE).touch()
     actor.save_checkpoint("unused")
-    assert (run.is_open, run.read_saved_step()) == (False, 2)
+    assert (is_open(run), run.read_saved_step()) == (False, 2)
 
 
 @pytest.mark.parametrize(

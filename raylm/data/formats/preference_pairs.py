@@ -33,11 +33,6 @@ class RowConversations:
     kind: str = SUPERVISED
     value: float = 0.0
 
-    @property
-    def names(self) -> tuple[str, ...]:
-        """Display names for `rows`."""
-        return ("chosen", "rejected") if self.kind == PAIRS else ("",)
-
 
 def split_completions(row: ParsedRow) -> list[ParsedRow]:
     """Returns one conversation or text per completion in a row, such as the two sides of a preference pair.

@@ -61,13 +61,12 @@ class RequestFailed(ServingError):
 
 
 class ModelCard(BaseModel):
-    """An entry of /v1/models. Only vLLM gives a model's path (`root`), an adapter's base (`parent`) and the context."""
+    """An entry of /v1/models. Only vLLM gives a model's path (`root`) and an adapter's base (`parent`)."""
 
     id: str
     owned_by: str | None = None
     root: str | None = None
     parent: str | None = None
-    max_model_len: int | None = None
 
 
 class ServerAddress(NamedTuple):

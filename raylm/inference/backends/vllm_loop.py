@@ -42,10 +42,6 @@ class EngineLoop:
         self._running: dict[str, _Outputs] = {}
         self._failure: BaseException | None = None
         self._request_ids = itertools.count()
-        self.steps = 0
-        """Number of engine steps."""
-        self.scheduled = 0
-        """Sum of the running requests over all steps."""
         loaded: Future[LLMEngine] = Future()
         threading.Thread(target=self._work, args=(load, loaded), name="engine", daemon=True).start()
         self._engine = loaded.result()
@@ -137,8 +133,6 @@ class EngineLoop:
                 self._running.clear()
 
     def _step(self) -> None:
-        self.steps += 1
-        self.scheduled += len(self._running)
         for output in self._engine.step():
             self._running[output.request_id].put((output.request_id, output))
             if output.finished:

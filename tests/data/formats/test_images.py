@@ -35,7 +35,6 @@ def _user(content: Any) -> dict[str, Any]:
 
 
 ANSWER = {"role": "assistant", "content": "red"}
-LLAVA = [{"from": "human", "value": "<image>what?"}, {"from": "gpt", "value": "red"}]
 
 
 @pytest.mark.parametrize(
