@@ -248,7 +248,6 @@ def plan_replicas(
     placement: Placement,
     nodes: Sequence[Node],
     *,
-    noun: str,
     count: int,
     cpus: float,
     gpus: int,
@@ -257,7 +256,6 @@ def plan_replicas(
     """Returns what inference replicas reserve. Its `GPU` is 0 if they run on CPUs.
 
     Args:
-        noun: What to call a replica in messages.
         cpus: CPUs per replica.
         gpus: GPUs per replica, which count only if they're used.
 
@@ -265,10 +263,10 @@ def plan_replicas(
         ClusterError: The replicas don't fit, or `use_gpu="auto"` can't decide (see `should_use_gpus`).
     """
     if use_gpu == "auto":
-        use_gpu = should_use_gpus(placement, nodes, noun=noun, setting="use_gpu")
+        use_gpu = should_use_gpus(placement, nodes, noun="replica", setting="use_gpu")
     resources = {"CPU": cpus, "GPU": gpus if use_gpu else 0}
     remedy = "Lower num_replicas or the replica size, or select other nodes."
-    demand = Demand(noun, count, resources, placement, "num_replicas", remedy)
+    demand = Demand("replica", count, resources, placement, "num_replicas", remedy)
     raise_or_wait(find_shortage([demand], nodes), nodes)
     return demand
 

@@ -95,12 +95,12 @@ def check_outlasts_job(output: str | Path, setting: str, *, is_default: bool = F
     logger.warning("%s", error)
 
 
-def check_shared_folder(folder: str, setting: str, remedy: str = "Use an absolute path on shared storage.") -> None:
+def check_shared_folder(folder: str, remedy: str) -> None:
     """Raises RunDirError if a job's workers would write to a relative or temporary folder. Even without
     `--working-dir`, a job's folder exists on only one node."""
     if is_ray_job() and not Path(folder).expanduser().is_absolute():
-        raise RunDirError(setting, f"{folder} is a relative path, but a Ray job runs in a temporary folder.", remedy)
-    check_outlasts_job(folder, setting)
+        raise RunDirError("output", f"{folder} is a relative path, but a Ray job runs in a temporary folder.", remedy)
+    check_outlasts_job(folder, "output")
 
 
 def warn_about_job_files(paths: Iterable[str]) -> None:

@@ -167,7 +167,6 @@ def _plan_demand(config: InferenceConfig | ScoreConfig, nodes: Sequence[Node], n
     return plan_replicas(
         config.placement,
         nodes,
-        noun="replica",
         count=config.num_replicas,
         cpus=num_cpus,
         gpus=_count_gpus(config),

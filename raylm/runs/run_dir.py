@@ -327,7 +327,7 @@ def locate_run(config: TrainConfig) -> RunDir:
         if not base.is_absolute():
             raise RunDirError("run.storage_path", f"{storage} is not absolute.", "Use an absolute path.")
         return RunDir(base / path)
-    check_shared_folder(output, "output", "Use an absolute path, or set storage_path.")
+    check_shared_folder(output, "Use an absolute path, or set storage_path.")
     return RunDir(Path.cwd() / path)
 
 

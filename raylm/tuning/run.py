@@ -250,7 +250,7 @@ def _resume(sweep_dir: SweepDir, original: SweepConfig, resumed: SweepConfig, *,
 
 def _locate_new_sweep(config: SweepConfig) -> SweepDir:
     if not get_scheme(config.output):
-        check_shared_folder(config.output, "output", "Use a URI, or an absolute path on shared storage.")
+        check_shared_folder(config.output, "Use a URI, or an absolute path on shared storage.")
     sweep_dir = SweepDir.locate(config.output)
     sweep_dir.check_unused()
     return sweep_dir

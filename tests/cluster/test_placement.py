@@ -22,7 +22,7 @@ def load(*overrides: str) -> GenerateConfig:
 
 
 def plan(*overrides: str, count: int = 1, gpus: int = 1, nodes: list[Node] = NODES) -> bool:
-    demand = plan_replicas(load(*overrides).placement, nodes, noun="engine", count=count, cpus=1, gpus=gpus)
+    demand = plan_replicas(load(*overrides).placement, nodes, count=count, cpus=1, gpus=gpus)
     return demand.resources["GPU"] > 0
 
 
@@ -85,8 +85,8 @@ def test_a_selector_without_a_node_lists_what_the_nodes_have() -> None:
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        ({"count": 4}, "4 engines need 4 GPUs, but the cluster has 3"),
-        ({"gpus": 3}, "no room for 1 engine with 1 CPU and 3 GPUs each"),
+        ({"count": 4}, "4 replicas need 4 GPUs, but the cluster has 3"),
+        ({"gpus": 3}, "no room for 1 replica with 1 CPU and 3 GPUs each"),
     ],
 )
 def test_too_few_gpus_never_mean_cpus(options: dict[str, Any], message: str) -> None:
@@ -100,7 +100,7 @@ def test_cpus_on_a_cluster_with_gpus_are_reported(caplog: pytest.LogCaptureFixtu
     assert not plan(nodes=NODES[:1])
     assert not caplog.text
     assert not plan("label_selector={team: '!in(a,b)'}")
-    assert "have no GPU now, so the engines run on CPUs" in caplog.text
+    assert "have no GPU now, so the replicas run on CPUs" in caplog.text
 
 
 def test_a_generation_may_resume_on_other_nodes() -> None:
@@ -111,7 +111,7 @@ def test_a_generation_may_resume_on_other_nodes() -> None:
 
 def test_a_cluster_that_has_no_gpu_yet_needs_a_choice() -> None:
     nodes = [Node({"CPU": 4}, {NODE_GROUP: "head"})]
-    options: dict[str, Any] = {"noun": "engine", "count": 1, "cpus": 1, "gpus": 1}
+    options: dict[str, Any] = {"count": 1, "cpus": 1, "gpus": 1}
     with pytest.raises(ClusterError) as caught:
         plan_replicas(Placement(), nodes, **options)
     assert caught.value.where == "use_gpu"

@@ -70,13 +70,13 @@ def in_job_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_a_job_in_another_folder_can_have_relative_outputs_but_no_relative_run(monkeypatch: pytest.MonkeyPatch) -> None:
-    check_shared_folder("runs/a", "output")
+    check_shared_folder("runs/a", "Use an absolute path.")
     monkeypatch.setenv("RAY_JOB_CONFIG_JSON_ENV_VAR", "{}")
     check_outlasts_job("out", "output")
     with pytest.raises(RunDirError, match="runs/a is a relative path"):
-        check_shared_folder("runs/a", "output")
+        check_shared_folder("runs/a", "Use an absolute path.")
     with pytest.raises(RunDirError, match="a is in a Ray job's temporary folder"):
-        check_shared_folder(f"{FOLDER}/a", "output")
+        check_shared_folder(f"{FOLDER}/a", "Use an absolute path.")
 
 
 def test_an_evaluation_in_a_job_needs_no_output(

@@ -23,8 +23,8 @@ class ChartLine:
     means: list[float | None]
 
 
-def thin_line(steps: np.ndarray, values: np.ndarray, max_points: int = MAX_POINTS) -> ChartLine:
-    """Downsamples a line to at most `max_points` without losing spikes.
+def thin_line(steps: np.ndarray, values: np.ndarray) -> ChartLine:
+    """Downsamples a line to at most MAX_POINTS without losing spikes.
 
     Each group of neighboring points keeps its minimum, its maximum, and its first value that is not finite. The first
     and the last point stay too.
@@ -33,9 +33,9 @@ def thin_line(steps: np.ndarray, values: np.ndarray, max_points: int = MAX_POINT
         steps: (n,) int64, ascending.
         values: (n,) float64.
     """
-    if len(values) <= max_points:
+    if len(values) <= MAX_POINTS:
         return ChartLine(steps.tolist(), _round(values), [])
-    size = math.ceil(len(values) / ((max_points - 2) // 3))
+    size = math.ceil(len(values) / ((MAX_POINTS - 2) // 3))
     starts = np.arange(0, len(values), size)
     is_finite = np.isfinite(values)
 
