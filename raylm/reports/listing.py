@@ -1,6 +1,5 @@
 """`raylm runs`: lists the runs in a folder and the settings that differ between them."""
 
-import time
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -28,7 +27,7 @@ from raylm.storage.filesystem import get_scheme
 from raylm.storage.paths import AnyPath, to_location
 from raylm.storage.urls import hide_secrets
 from raylm.stored.edits import find_key
-from raylm.utils.formatting import align_columns, format_value
+from raylm.utils.formatting import align_columns, format_date, format_value
 from raylm.utils.keys import compute_key
 
 
@@ -300,7 +299,7 @@ def summarize_run(run: AnyPath, folder: AnyPath) -> RunSummary:
     return RunSummary(
         run=str(run).removeprefix(f"{str(folder).rstrip('/')}/") if run != folder else run.name,
         run_dir=hide_secrets(to_location(run)),
-        date=time.strftime("%Y-%m-%d %H:%M", time.localtime(events[0]["time"])) if events else "",
+        date=format_date(events[0]["time"]) if events else "",
         state=_describe_state(state),
         method=config.training.method,
         objective=config.objective.name,

@@ -17,6 +17,7 @@ from raylm.config.objective import ObjectiveConfig
 from raylm.config.train import TrainConfig
 from raylm.stored.edits import find_key
 from raylm.user_code.imports import remove_fingerprint
+from raylm.utils.formatting import shorten_text
 
 SAME_STEPS = (
     # Output and evaluation
@@ -113,4 +114,4 @@ def _drop_nulls(value: Any) -> Any:
 
 def _format_value(settings: Mapping[str, object], key: str) -> str:
     text = json.dumps(settings[key], ensure_ascii=False) if key in settings else "unset"
-    return text if len(text) <= _MAX_VALUE_CHARS else f"{text[:_MAX_VALUE_CHARS]}…"
+    return shorten_text(text, _MAX_VALUE_CHARS)

@@ -4,6 +4,7 @@ import json
 import re
 import shlex
 import textwrap
+import time
 from collections.abc import Collection, Iterable, Sequence
 
 _LABEL_WIDTH = 16
@@ -44,6 +45,11 @@ def _spell_for_shell(character: str) -> str:
     return "".join(f"\\{byte:03o}" for byte in character.encode(errors=errors))
 
 
+def shorten_text(text: str, max_chars: int) -> str:
+    """Returns a text's first `max_chars` characters, followed by an ellipsis if it has more."""
+    return text if len(text) <= max_chars else f"{text[:max_chars]}…"
+
+
 def format_count(number: float, noun: str) -> str:
     """Returns a number with a noun: `1 trial`, `2 trials`, `1,156 tokens`, `0.5 GPUs`."""
     amount = f"{number:,}" if isinstance(number, int) else f"{number:g}"
@@ -70,6 +76,11 @@ def format_percent(fraction: float) -> str:
 def format_gib(num_bytes: float) -> str:
     """Returns a number of bytes in GiB, without the unit."""
     return f"{num_bytes / 2**30:.2f}"
+
+
+def format_date(unix_time: float) -> str:
+    """Returns a moment in local time, as `2026-08-31 14:05`."""
+    return time.strftime("%Y-%m-%d %H:%M", time.localtime(unix_time))
 
 
 def format_duration(seconds: float) -> str:

@@ -25,7 +25,7 @@ from raylm.data.files.readers import RawRow
 from raylm.data.streaming.index import PieceSource
 from raylm.data.tokenization.raw_tables import BATCH_ROWS
 from raylm.errors import RaylmError
-from raylm.utils.formatting import format_count
+from raylm.utils.formatting import format_count, shorten_text
 
 _NUM_EXAMPLES = 3
 _EXAMPLE_CHARS = 100
@@ -163,7 +163,7 @@ class DuplicateSearch:
 
     def _shorten(self, row: ComparedRow) -> str:
         line = " ".join(remove_shared_start(row.text, self._shared).split())
-        line = line if len(line) <= _EXAMPLE_CHARS else f"{line[:_EXAMPLE_CHARS]}…"
+        line = shorten_text(line, _EXAMPLE_CHARS)
         return "".join(character if character.isprintable() else "\ufffd" for character in line)
 
 

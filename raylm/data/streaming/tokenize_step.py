@@ -30,7 +30,7 @@ from raylm.data.streaming.pipeline import tokenizing_in_task
 from raylm.data.tokenization.raw_tables import BATCH_ROWS, MAX_SEARCHED_CHARS, build_raw_table
 from raylm.data.tokenization.report import SAMPLING_TOLERANCE, DataReport, make_table
 from raylm.errors import DataError
-from raylm.utils.formatting import format_count
+from raylm.utils.formatting import format_count, shorten_text
 
 if TYPE_CHECKING:
     import ray.data
@@ -170,7 +170,7 @@ def _drop_bad_rows(tokens: pa.Table, texts: list[str]) -> pa.Table:
 def _describe_bad_row(bad_rows: pa.Table, texts: list[str], remedy: str = "") -> DataError:
     """Returns the error for the first bad row. Ray Data's rows have no numbers, so it shows the row's text."""
     text = texts[bad_rows["index"][0].as_py()]
-    shown = text if len(text) <= _SHOWN_CHARS else f"{text[:_SHOWN_CHARS]}…"
+    shown = shorten_text(text, _SHOWN_CHARS)
     return DataError(f"row {shown}", bad_rows["problem"][0].as_py(), remedy)
 
 

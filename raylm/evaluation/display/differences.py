@@ -10,6 +10,7 @@ from statistics import median_high
 from raylm.data.problems import as_utf8
 from raylm.evaluation.kinds.answers import normalize_answer, remove_fence
 from raylm.reports.answers import Spans
+from raylm.utils.formatting import shorten_text
 
 _TOKEN = re.compile(r"[^\W_\u3040-\u9fff]+|\s+|.")
 """Words, spaces and single characters. Chinese and Japanese have no spaces, so they go by character."""
@@ -49,7 +50,7 @@ def shorten_spans(spans: Spans) -> str:
             if not is_different and len(piece) > len(head) + _CONTEXT_CHARS:
                 pieces[index] = f"{head}…{piece[-_CONTEXT_CHARS:]}"
     line = "".join(pieces).strip()
-    return line if len(line) <= _LINE_CHARS else f"{line[:_LINE_CHARS]}…"
+    return shorten_text(line, _LINE_CHARS)
 
 
 def shorten_question(question: str, questions: Iterable[str]) -> str:

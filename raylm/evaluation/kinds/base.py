@@ -8,6 +8,7 @@ from raylm.evaluation.kinds.answers import identify_value, normalize_answer, oft
 from raylm.evaluation.kinds.guessing import Items, fits_shuffled_references
 from raylm.evaluation.results import KindName, RowResult
 from raylm.reports.answers import Breakdown, PartAccuracy
+from raylm.utils.formatting import shorten_text
 
 ModelLines = Mapping[str, Sequence[RowResult]]
 """Model -> its results for the same rows, the new model last."""
@@ -121,4 +122,4 @@ def is_right(line: RowResult) -> bool:
 def shorten_name(text: str) -> str:
     """Returns a text as one short line."""
     line = " ".join(text.split())
-    return line if len(line) <= _MAX_NAME_CHARS else f"{line[:_MAX_NAME_CHARS]}…"
+    return shorten_text(line, _MAX_NAME_CHARS)

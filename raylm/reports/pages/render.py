@@ -3,7 +3,6 @@
 import base64
 import hashlib
 import json
-import time
 from collections.abc import Iterable, Sequence
 from functools import cache
 from pathlib import Path
@@ -11,7 +10,7 @@ from typing import TYPE_CHECKING
 from urllib.parse import quote
 
 from raylm.storage.files import write_atomically
-from raylm.utils.formatting import format_duration
+from raylm.utils.formatting import format_date, format_duration
 
 if TYPE_CHECKING:
     from jinja2 import Environment
@@ -88,10 +87,6 @@ def format_cell(value: object) -> str:
     return "" if value is None else str(value)
 
 
-def _format_date(seconds: float) -> str:
-    return time.strftime("%Y-%m-%d %H:%M", time.localtime(seconds))
-
-
 def _hash_script(source: str) -> str:
     """Returns the entry of a content security policy that allows an inline script."""
     return f"'sha256-{base64.b64encode(hashlib.sha256(source.encode()).digest()).decode()}'"
@@ -109,6 +104,6 @@ def _create_environment() -> "Environment":
         undefined=ChainableUndefined,  # an unfinished run has no values for some variables
     )
     environment.filters["text"] = format_cell
-    environment.filters["date"] = _format_date
+    environment.filters["date"] = format_date
     environment.filters["duration"] = format_duration
     return environment

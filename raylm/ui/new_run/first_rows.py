@@ -9,6 +9,7 @@ from pydantic import JsonValue
 
 from raylm.errors import DataError
 from raylm.ui.fine_tuning.request import ColumnKey
+from raylm.utils.formatting import shorten_text
 
 _NUM_SHOWN_ROWS = 4
 _MAX_CELL_CHARS = 300
@@ -100,4 +101,4 @@ def _holds_rows(row: dict[str, str]) -> bool:
 def _format_cell(value: JsonValue) -> str:
     text = value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)
     text = text.encode(errors="replace").decode()  # JSON can have half of a surrogate pair
-    return text if len(text) <= _MAX_CELL_CHARS else f"{text[:_MAX_CELL_CHARS]}…"
+    return shorten_text(text, _MAX_CELL_CHARS)

@@ -33,7 +33,7 @@ from raylm.ui.folder import locate
 from raylm.ui.views.catalog import Catalog, read_version
 from raylm.ui.views.comparison import compare_results
 from raylm.ui.views.sweeps import find_origin, link_trials, name_trials, read_sweep
-from raylm.utils.formatting import format_command, quote_argument
+from raylm.utils.formatting import format_command, format_date, quote_argument
 
 MAX_COMPARED_RUNS = 10
 """As many as the charts have colors."""
@@ -73,7 +73,7 @@ def create_router(config: UiConfig, commands: CommandManager) -> APIRouter:
                 problems.append(str(error))
         evaluations.sort(key=lambda evaluation: evaluation.time or 0, reverse=True)
         jobs = {job.record.run_name: job for job in list_jobs(config) if job.has_run}
-        dates = {name: _format_date(job.record.created_at) for name, job in jobs.items()}
+        dates = {name: format_date(job.record.created_at) for name, job in jobs.items()}
         dates |= {name: run.date for name, run in runs}
         return render(
             "ui/views/runs.html.jinja",
@@ -176,10 +176,6 @@ def create_router(config: UiConfig, commands: CommandManager) -> APIRouter:
 def name_job_state(job: FineTuneJob) -> str:
     """Returns a job's state in the web UI's terms, where `pause` is called Stop."""
     return {"succeeded": "done", "paused": "stopped"}.get(job.state, job.state)
-
-
-def _format_date(unix_time: float) -> str:
-    return time.strftime("%Y-%m-%d %H:%M", time.localtime(unix_time))
 
 
 def _limit(names: list[str]) -> list[str]:
