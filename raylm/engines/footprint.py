@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from raylm.models.files.folder import read_config_json
 from raylm.models.files.weight_sizes import read_weight_sizes
-from raylm.models.sizes import list_layer_configs
+from raylm.models.sizes import LAYERS_WITHOUT_ATTENTION, get_head_dim, list_layer_configs
 
 if TYPE_CHECKING:
     from transformers import PreTrainedConfig
@@ -21,7 +21,6 @@ _DEFAULT_TOKENS = 16384
 """Context to leave room for without `max_model_len`. A model's full context could take several times the GPUs."""
 _PREFILL_TOKENS = 8192
 """Tokens that a sliding-window layer caches beyond its window while it reads a prompt."""
-_LAYERS_WITHOUT_CACHE = ("linear_attention", "mamba", "conv", "mlp", "moe")
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,7 +97,7 @@ def estimate_footprint(
     caches = tuple(
         _estimate_cache(layers[index % len(layers)], kind, num_tokens, value_bytes)
         for index, kind in enumerate(kinds)
-        if kind not in _LAYERS_WITHOUT_CACHE
+        if kind not in LAYERS_WITHOUT_ATTENTION
     )
     return ModelFootprint(weight_bytes, caches, math.gcd(*(_count_parts(layer, quantization) for layer in layers)))
 
@@ -109,8 +108,7 @@ def _estimate_cache(layer: "PreTrainedConfig", kind: str, num_tokens: int, value
     if getattr(layer, "kv_lora_rank", None):  # latent attention caches one vector for all heads
         return 1, (layer.kv_lora_rank + layer.qk_rope_head_dim) * num_tokens * value_bytes
     heads = getattr(layer, "num_key_value_heads", None) or layer.num_attention_heads
-    head_dim = getattr(layer, "head_dim", None) or layer.hidden_size // layer.num_attention_heads
-    return heads, 2 * head_dim * num_tokens * value_bytes
+    return heads, 2 * get_head_dim(layer) * num_tokens * value_bytes
 
 
 def _count_parts(layer: "PreTrainedConfig", quantization: Mapping[str, Any]) -> int:

@@ -20,6 +20,7 @@ from raylm.models.files.generation_config import list_eos_token_ids
 from raylm.models.files.weight_files import list_weight_files, read_headers
 from raylm.models.load import check_not_quantized, load_model_config
 from raylm.models.rope import get_max_positions, get_original_positions
+from raylm.models.sizes import get_head_dim
 from raylm.models.tokenizer import load_tokenizer
 from raylm.runs.outputs import check_uploads
 from raylm.storage.locks import work_folder
@@ -180,7 +181,7 @@ def check_gguf_target(file: AnyPath, gguf_type: str) -> None:
 
 
 def _write_hyperparameters(writer: "GGUFWriter", config: "PreTrainedConfig", architecture: Architecture) -> None:
-    head_dim = getattr(config, "head_dim", None) or config.hidden_size // config.num_attention_heads
+    head_dim = get_head_dim(config)
     window = getattr(config, "sliding_window", None)
     context = get_max_positions(config)
     if window and getattr(config, "use_sliding_window", True):
@@ -218,8 +219,7 @@ def _write_rope(
 
     rope = config.rope_parameters
     rope = rope.get("full_attention", rope)  # Gemma 3; llama.cpp knows the positions of its other layers
-    head_dim = getattr(config, "head_dim", None) or config.hidden_size // config.num_attention_heads
-    dim = int(head_dim * rope.get("partial_rotary_factor", 1.0))
+    dim = int(get_head_dim(config) * rope.get("partial_rotary_factor", 1.0))
     writer.add_rope_dimension_count(dim)
     writer.add_rope_freq_base(rope["rope_theta"])
     scaling = rope.get("rope_type", "default")

@@ -6,6 +6,8 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from transformers import PreTrainedConfig
 
+LAYERS_WITHOUT_ATTENTION = ("linear_attention", "mamba", "conv", "mlp", "moe")
+"""Layer types in Transformers that cache no keys, and whose cost per token doesn't grow with the sequence length."""
 _EXPERTS_PER_TOKEN = ("num_experts_per_tok", "top_k_experts", "moe_topk")
 """Names for the number of experts per token in configurations of Transformers."""
 
@@ -20,14 +22,17 @@ def list_layer_configs(hf_config: "PreTrainedConfig") -> list["PreTrainedConfig"
     return list(text_config.per_layer_config) if text_config.is_heterogeneous else [text_config]
 
 
+def get_head_dim(layer: "PreTrainedConfig") -> int:
+    """Returns the size of an attention head in one of `list_layer_configs`."""
+    return getattr(layer, "head_dim", None) or layer.hidden_size // layer.num_attention_heads
+
+
 def list_head_dims(hf_config: "PreTrainedConfig") -> list[int]:
     """Returns the distinct attention head sizes in ascending order. Empty for a model without attention."""
     sizes = set()
     for layer in list_layer_configs(hf_config):
-        if getattr(layer, "head_dim", None):
-            sizes.add(layer.head_dim)
-        elif getattr(layer, "num_attention_heads", None):
-            sizes.add(layer.hidden_size // layer.num_attention_heads)
+        if getattr(layer, "head_dim", None) or getattr(layer, "num_attention_heads", None):
+            sizes.add(get_head_dim(layer))
     return sorted(sizes)
 
 

@@ -13,7 +13,7 @@ import torch
 
 from raylm.config.train import TrainConfig
 from raylm.models.flops import list_matrices
-from raylm.models.sizes import list_layer_configs
+from raylm.models.sizes import LAYERS_WITHOUT_ATTENTION, get_head_dim, list_layer_configs
 from raylm.models.structure import unwrap_model
 from raylm.objectives.module import LossModule
 from raylm.training.planning.hardware import Machines
@@ -30,8 +30,6 @@ _GPU_UTILIZATION = (0.25, 0.9)
 
 _A100_FLOPS = {"bf16": 312e12, "fp16": 312e12, "fp32": 19.5e12}
 """Peak FLOP/s for GPU plans that are made on a machine without a GPU."""
-_WITHOUT_SCORES = ("linear_attention", "mamba", "conv", "mlp", "moe")
-"""Layer types in Transformers whose cost per token doesn't grow with the sequence length."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,9 +106,9 @@ def count_attention_flops(hf_config: "PreTrainedConfig", lengths: np.ndarray, *,
     flops = 0.0
     for layer, kind in zip(cycle(layers), kinds):
         heads = getattr(layer, "num_attention_heads", None)
-        if not heads or kind in _WITHOUT_SCORES:
+        if not heads or kind in LAYERS_WITHOUT_ATTENTION:
             continue
-        head_dim = getattr(layer, "head_dim", None) or layer.hidden_size // heads
+        head_dim = get_head_dim(layer)
         window = None if kind == "full_attention" else getattr(layer, "sliding_window", None)
         flops += 4 * heads * head_dim * (_count_scores(lengths, window) - _count_scores(shared_lengths, window))
     return flops / max(1, int(lengths.sum()))
