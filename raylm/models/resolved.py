@@ -4,6 +4,7 @@ from dataclasses import dataclass
 
 from raylm.errors import ModelError
 from raylm.storage.filesystem import format_path, get_scheme
+from raylm.storage.paths import parse_path
 from raylm.utils.formatting import format_command
 
 
@@ -50,6 +51,11 @@ class ResolvedModel:
     def __str__(self) -> str:
         name = format_path(self.name)
         return f"{name} (step {self.step})" if self.step else name
+
+    @property
+    def is_copy(self) -> bool:
+        """Whether a run's model is another folder than its export, such as a quantized one."""
+        return self.weights is not None and parse_path(self.weights).name != "export"
 
     def require_weights(self) -> str:
         """Returns `weights`, for commands that can't apply an adapter.

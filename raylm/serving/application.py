@@ -5,6 +5,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
+from raylm.cluster.connection import HEAD
 from raylm.cluster.ray_internals import set_deployment_options
 from raylm.config.engine import count_engine_gpus, spans_nodes
 from raylm.config.serving import ModelArgs, ServeArgs, ServeConfig
@@ -24,7 +25,6 @@ _REQUESTS_PER_GATEWAY = 100
 """At 25 chunks/s per stream, this is half of what one gateway can forward."""
 _GATEWAY_DOWNSCALE_DRAIN_S = 600.0
 """How long a surplus gateway may finish its responses, since the user never asked for it to scale."""
-_HEAD_RESOURCE = "node:__internal_head__"
 
 DeploymentOptions = Mapping[str, Mapping[str, Any]]
 """Name of a deployment -> arguments of Serve's `Deployment.options`."""
@@ -143,7 +143,7 @@ def _choose_gateway_resources(plan: ServePlan) -> dict[str, float]:
     """Keeps a single gateway on the head, which is the one node that isn't preempted or scaled away. So too if a model
     scales to zero, since a gateway would keep its GPU node running. Otherwise, Serve spreads them over the nodes."""
     scales_to_zero = any(model.args.min_replicas == 0 for model in plan.models)
-    return {_HEAD_RESOURCE: 0.001} if plan.admission.has_shared_limits or scales_to_zero else {}
+    return {HEAD: 0.001} if plan.admission.has_shared_limits or scales_to_zero else {}
 
 
 def _make_logging_config() -> dict[str, Any]:

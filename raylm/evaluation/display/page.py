@@ -189,5 +189,4 @@ def _list_verdicts(results: Sequence[TaskResult]) -> list[ShownVerdict]:
 
 
 def _is_before_and_after(explicit: EvaluateConfig, model: ResolvedModel) -> bool:
-    is_copy = model.weights is not None and parse_path(model.weights).name != "export"  # such as a quantized one
-    return explicit.against == "auto" and not (is_copy or explicit.adapter)
+    return explicit.against == "auto" and not (model.is_copy or explicit.adapter)

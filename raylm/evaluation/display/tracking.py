@@ -24,9 +24,8 @@ def track_evaluation(model: ResolvedModel, results: Sequence[TaskResult], verdic
     if not (model.run and model.step):
         return
     try:
-        is_copy = model.weights is not None and parse_path(model.weights).name != "export"  # such as a quantized one
         is_overwritten = read_start_time(parse_path(model.run)) != model.ancestors[0].started
-        if not (is_copy or is_overwritten):
+        if not (model.is_copy or is_overwritten):
             with open_existing_run(model.run, [FOLDER]) as run:
                 send_results(run, _name_values(results, verdict, model.step), model.step)
     except Exception as error:  # trackers are optional, so not even a damaged run may cost the verdict

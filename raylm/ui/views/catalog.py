@@ -19,6 +19,7 @@ from raylm.runs.metrics import METRICS_FILE
 from raylm.runs.run_dir import CONFIG_FILE
 from raylm.runs.run_dir import MARKER as RUN_MARKER
 from raylm.storage.locks import is_locked
+from raylm.storage.paths import read_file_version
 from raylm.tuning.sweep_dir import MARKER as SWEEP_MARKER
 from raylm.ui.folder import NotFoundError, locate
 
@@ -149,10 +150,9 @@ def format_url(kind: Kind, name: str) -> str:
     return f"#/{kind}?{urlencode({'name': name})}"
 
 
-def read_version(path: Path) -> tuple[int, int] | None:
+def read_version(path: Path) -> str | None:
     """Returns a value that changes when a file does, or None if it's missing."""
     try:
-        status = path.stat()
+        return read_file_version(path)
     except FileNotFoundError:
         return None
-    return status.st_mtime_ns, status.st_size
