@@ -119,7 +119,7 @@ def test_content_after_the_checked_rows_is_a_bad_row(tiny_model_dir: Path, tmp_p
     dataset = open_dataset([SourceConfig(path=str(path))], Use.GENERATION, "data")
     *_, with_id, with_context = (raw.text or "" for raw in dataset.read_raw_rows(0))
     parser = build_prompt_parser(GenerateConfig(model="unused", data=dataset.sources), dataset.files[0])
-    assert parser.build_prompt(parser.load(with_id)).id == 7
+    assert parser.build_prompt(parser.load(with_id)).ignored_columns == ("id",)
     with pytest.raises(UnusedContent, match="column context"):
         parser.build_prompt(parser.load(with_context))
     unchecked = DataConfig(train=dataset.sources, check_columns=False)
