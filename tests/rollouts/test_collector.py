@@ -458,7 +458,7 @@ def test_a_lost_engine_is_replaced(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     class Engine(RolloutEngine):
-        def __init__(self, config: TrainConfig, *, gpu_fraction: float | None, send: Send) -> None:
+        def __init__(self, config: TrainConfig, *, send: Send, **options: object) -> None:
             log_actor_to_events(send, "engine")
             self._engine = SimpleNamespace(errored=True)
             self._runner = None

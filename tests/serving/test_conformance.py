@@ -9,6 +9,7 @@ import httpx
 import pytest
 
 from raylm.config.serving import ServeArgs
+from raylm.engines.defaults import CPU_BLOCK_SIZE
 from raylm.serving.application import make_replica_environment
 from raylm.serving.engine_args import build_vllm_argv
 from tests.serving.comparison import Answer, answer_of, whole_texts
@@ -24,6 +25,7 @@ def bare(served_model_dir: Path, tmp_path_factory: pytest.TempPathFactory) -> It
     """vLLM's own server with the same engine arguments and variables."""
     args = ServeArgs(model=str(served_model_dir), name=MODEL, dtype="float32", kv_cache_gib=0.1, engine=ENGINE)
     words = build_vllm_argv(args, str(served_model_dir), on_cpu=True, native_bf16=False)
+    words += ["--block-size", str(CPU_BLOCK_SIZE)]  # decides how many tokens a response reports as cached
     log = tmp_path_factory.mktemp("bare") / "log"
     with bare_server(words, make_replica_environment(args, on_cpu=True), log) as url:
         yield url
