@@ -209,7 +209,7 @@ class DataConfig(BaseConfig):
     eval_ratio: Annotated[float, Field(ge=0, lt=1)] | Literal["auto"] | None = None
     """Fraction of `data.train` to hold out as a validation set, such as 0.05. A hash of each row's prompt decides, so
     every run holds out the same rows, and the fraction is approximate. `auto`, a sweep's default, takes 10%, up to
-    about 1,000 rows per window. Can't be combined with `data.eval`."""
+    about 1,000 rows (per window, if the data is streamed). Can't be combined with `data.eval`."""
     train_ratio: float = Field(default=1.0, gt=0, le=1)
     """Fraction of each dataset's training rows to use. Unlike `data.sample`, it leaves the validation set unchanged.
     Smaller fractions are subsets of larger ones. Reports count rows and tokens before it's applied."""
@@ -268,7 +268,7 @@ class DataConfig(BaseConfig):
     """Fraction of the rows to use, selected with `data.split_seed`."""
     check_columns: bool = True
     """Refuse a file whose detected format leaves content unused, whose header looks like data, or that has one message
-    per row. See docs/data.md#unused-columns."""
+    per row. To exempt just one dataset, set its `columns` or `format` instead (docs/data.md#unused-columns)."""
     on_bad_row: OnBadRow = "auto"
     """How to handle a malformed row. `error`: stop the run, with a checkpoint if it has trained. `quarantine`: count it
     and write it to rejected.jsonl in the run directory. `auto`: `error` until training begins, then `quarantine`."""

@@ -95,9 +95,9 @@ class TrainerConfig(BaseConfig):
     the device supports it natively (GPUs since 2020, CPUs with AMX or AVX512-BF16) and it suits the model
     (docs/training.md#precision); otherwise fp16 on GPUs if the model and strategy allow it, or else fp32."""
     gradient_checkpointing: bool | Annotated[int, Field(ge=1)] | Literal["auto", "offload"] = "auto"
-    """Save memory by recomputing activations in the backward pass. A number n checkpoints every nth decoder block, and
-    `offload` also moves block inputs to host memory. `auto`: off on CPUs, and on GPUs, the fastest choice that fits
-    (docs/memory.md#gradient-checkpointing)."""
+    """Save memory by recomputing activations in the backward pass. A number n checkpoints every nth decoder block.
+    `offload` checkpoints all of them, and moves their inputs to host memory. `auto`: off on CPUs, and on GPUs, the
+    fastest choice that fits (docs/memory.md#gradient-checkpointing)."""
     freeze: tuple[str, ...] = ()
     """Parameters to freeze with `full` or `lisa`, as patterns for parts of their names, such as `embed_tokens` or
     `layers.0`. `*` is a wildcard: `norm` matches the final norm, and `*norm` matches every norm. A pattern that matches

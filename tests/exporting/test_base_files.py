@@ -160,7 +160,7 @@ def test_full_training_keeps_the_form(
 def test_the_docs_list_the_tested_forms(request: pytest.FixtureRequest) -> None:
     full = ", ".join(MODEL_NAMES[name] for name in FORMS if name in FULLY_TRAINED)
     lora = ", ".join(MODEL_NAMES[name] for name in FORMS if name not in FULLY_TRAINED)
-    items = f"- **With LoRA and full fine-tuning:** {full}.\n- **With LoRA only:** {lora}.\n"
+    items = f"- **Tested with LoRA and full fine-tuning:** {full}.\n- **Only tested with LoRA:** {lora}.\n"
     text = DOCS.read_text(encoding="utf-8")
     expected = re.sub(r"(?s)(?<=<!-- forms -->\n).*(?=<!-- end forms -->)", items, text)
     if request.config.getoption("--write-docs"):
