@@ -15,7 +15,8 @@ ARCHIVES = sorted(Path(__file__).with_name("examples").glob("*.tar.xz"))
 def unpack(archive, folder, *, as_moved=False):
     """Unpacks an archive as if it had been written in `folder`, or moved there. Returns the recorded results."""
     with tarfile.open(archive) as tar:
-        tar.extractall(folder, filter="tar")
+        tar.extraction_filter = getattr(tarfile, "tar_filter", None)  # Debian 12's Python has no `filter` argument
+        tar.extractall(folder)
     for file in [] if as_moved else folder.rglob("*"):
         if file.suffix in (".json", ".jsonl", ".yaml") and file.is_file() and str(HOME) in file.read_text():
             file.write_text(file.read_text().replace(str(HOME), str(folder)))

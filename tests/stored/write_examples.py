@@ -69,7 +69,8 @@ def main(commit, archive):
     with tempfile.TemporaryDirectory() as folder:
         code = subprocess.check_output(["git", "archive", commit, "raylm", "tests/support"])
         with tarfile.open(fileobj=io.BytesIO(code)) as tar:
-            tar.extractall(folder, filter="data")
+            tar.extraction_filter = getattr(tarfile, "data_filter", None)  # as in support.py
+            tar.extractall(folder)
         HOME.mkdir()
         variables = {"PYTHONPATH": folder, "HF_HOME": f"{folder}/cache", "RAY_ADDRESS": "local"}
         variables["ONEDNN_MAX_CPU_ISA"] = "AVX512_CORE_VNNI"  # as in the tests, `auto` is then fp32
