@@ -54,7 +54,7 @@ class ResolvedModel:
 
     @property
     def is_copy(self) -> bool:
-        """Whether a run's model is another folder than its export, such as a quantized one."""
+        """Whether a run's model is a copy of its export, such as a quantized one."""
         return self.weights is not None and parse_path(self.weights).name != "export"
 
     def require_weights(self) -> str:
