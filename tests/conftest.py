@@ -88,6 +88,13 @@ def pytest_collection_finish() -> None:
     atexit.register(gc.unfreeze)  # otherwise, Triton reports at the end that its objects have leaked
 
 
+@pytest.fixture(scope="module", autouse=True)
+def frozen_imports() -> None:
+    """Also exempts the modules that the previous file's tests imported."""
+    gc.collect()
+    gc.freeze()
+
+
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--write-docs", action="store_true", help="write the tables that tests generate into docs/")
     parser.addoption("--optimizers", help="rows of the matrix of optimizers, with commas between; all by default")
@@ -217,13 +224,16 @@ def ray_dir(monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
 @pytest.fixture(scope="session")
 def s3_server() -> Iterator[str]:
     """Address of a local S3 server (moto)."""
+    from moto import backends
     from moto.server import ThreadedMotoServer
 
     logging.getLogger("werkzeug").setLevel(logging.ERROR)
     server = ThreadedMotoServer(ip_address="127.0.0.1", port=0, verbose=False)
     server.start()
     host, port = server.get_host_and_port()
-    yield f"http://{host}:{port}"
+    services = list(backends.list_of_moto_modules())
+    with mock.patch.object(backends, "list_of_moto_modules", lambda: services):  # it lists folders for every request
+        yield f"http://{host}:{port}"
     server.stop()
 
 
