@@ -231,8 +231,8 @@ def s3_server() -> Iterator[str]:
     server = ThreadedMotoServer(ip_address="127.0.0.1", port=0, verbose=False)
     server.start()
     host, port = server.get_host_and_port()
-    services = list(backends.list_of_moto_modules())
-    with mock.patch.object(backends, "list_of_moto_modules", lambda: services):  # it lists folders for every request
+    services = list(backends.list_of_moto_modules())  # moto would list its folders again for every request
+    with mock.patch.object(backends, "list_of_moto_modules", return_value=services):
         yield f"http://{host}:{port}"
     server.stop()
 
