@@ -49,6 +49,7 @@ SETTINGS = (
     "checkpoint.interval_steps=2",
     "checkpoint.keep_last=1",
     "data.eval=/mnt/data.json",
+    "data.allow_eval_overlap=true",
     "training.eval_interval_steps=2",
     "checkpoint.mode=max",  # so the best checkpoint is the first one
     "export.which=best",
