@@ -244,4 +244,6 @@ assert not {"ray", "vllm", "openai", "peft"} & sys.modules.keys()
     done = subprocess.run(command, cwd=model.parents[1], env=environment, capture_output=True, text=True, timeout=120)
     assert done.returncode == 0, done.stderr
     assert done.stdout == reply_with_transformers(model, [HELLO]) + "\n"
-    assert [line.partition(" INFO ")[2].split()[:2] for line in done.stderr.splitlines()] == [["loading", "run"]]
+    loading, precision = (line.partition(" INFO ")[2] for line in done.stderr.splitlines())
+    assert loading.startswith("loading run ")
+    assert precision == "run runs in fp32"
