@@ -184,28 +184,22 @@ def begun(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.fixture(scope="module")
-def proxy_port(ray_cluster: Any, request: pytest.FixtureRequest) -> Iterator[int]:
-    """Of a Serve without applications."""
-    host = getattr(request, "param", "127.0.0.1")
-    config = load_config(ServeConfig, {"model": "m", "host": host, "port": free_port(), "proxy": "haproxy"})
-    with run_proxy(config):
-        yield config.port
-
-
-@pytest.fixture(scope="module")
-def port(proxy_port: int, begun: Path) -> Iterator[int]:
+def port(ray_cluster: Any, begun: Path, request: pytest.FixtureRequest) -> Iterator[int]:
     """Of a Serve with both shapes: the gateway at /, two replicas without one at /direct, and two that ask for
     routing by adapter at /adapters."""
     from ray import serve
 
+    host = getattr(request, "param", "127.0.0.1")
+    config = load_config(ServeConfig, {"model": "m", "host": host, "port": free_port(), "proxy": "haproxy"})
     *_, direct = classes(begun)
-    replicas = serve.deployment(serve.ingress()(direct), num_replicas=2, **OPTIONS)
-    for name in ("direct", "adapters"):
-        serve.run(replicas.bind(), name=name, route_prefix=f"/{name}")
-    deploy_gateway(begun)
-    yield proxy_port
-    for name in ("direct", "adapters", "raylm"):
-        serve.delete(name)
+    with run_proxy(config):
+        replicas = serve.deployment(serve.ingress()(direct), num_replicas=2, **OPTIONS)
+        for name in ("direct", "adapters"):
+            serve.run(replicas.bind(), name=name, route_prefix=f"/{name}")
+        deploy_gateway(begun)
+        yield config.port
+        for name in ("direct", "adapters", "raylm"):
+            serve.delete(name)
 
 
 @pytest.mark.parametrize("path", ["/v1/completions", "/direct/v1/completions", "/direct/v1/chat/completions"])
@@ -400,14 +394,7 @@ def test_the_gateway_breaks_off_a_dead_engines_stream_and_waits_for_its_replacem
     assert client.post("/v1/completions?echo", content=b"x").content == b"x"
 
 
-@pytest.mark.parametrize("proxy_port", ["0.0.0.0"], indirect=True)
-def test_a_server_on_all_interfaces_accepts_any_name(proxy_port: int, begun: Path) -> None:
-    from ray import serve
-
-    *_, direct = classes(begun)
-    serve.run(serve.deployment(serve.ingress()(direct), **OPTIONS).bind(), name="direct")
-    try:
-        url = f"http://127.0.0.1:{proxy_port}"
-        assert httpx.get(url, headers={"host": "gpu1.corp"}, trust_env=False, timeout=60).status_code == 200
-    finally:
-        serve.delete("direct")
+@pytest.mark.parametrize("port", ["0.0.0.0"], indirect=True)
+def test_a_server_on_all_interfaces_accepts_any_name(port: int) -> None:
+    response = httpx.get(f"http://127.0.0.1:{port}", headers={"host": "gpu1.corp"}, trust_env=False, timeout=60)
+    assert response.status_code == 200
