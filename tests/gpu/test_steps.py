@@ -1,6 +1,6 @@
 """Training steps on a GPU are those on a CPU. The worker's own code without Ray: needs torch, transformers and peft.
 
-Run by `make test-gpu`. These tests have never run on a GPU.
+Run by `make test-gpu`. docs/gpu-status.md says how far these tests have run on a GPU.
 """
 
 from collections.abc import Callable
