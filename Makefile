@@ -133,7 +133,7 @@ bench: setup-dev suffix-decoding
 	$(BIN)/python benchmarks/measure.py $(ARGS)
 
 bench-gpu: setup-dev
-	$(BIN)/python benchmarks/gpu/targets.py $(ARGS); status=$$?; $(BIN)/python benchmarks/gpu/first.py $(ARGS) && exit $$status
+	$(BIN)/python -m benchmarks.gpu $(ARGS)
 
 lock:
 	@PATH="$(abspath $(BIN)):$$PATH" bash requirements/lock.sh
