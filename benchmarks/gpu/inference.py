@@ -70,7 +70,7 @@ def compare_servers(bench: Bench) -> Iterator[Result]:
     for side, serve in {"raylm": _serve_with_raylm, "vLLM": _serve_with_vllm}.items():
         with serve(bench, model) as (client, seconds):
             yield Result(side, {"start s": seconds})
-            for num_streams in STREAMS:
+            for num_streams in STREAMS[:2] if bench.is_rehearsal else STREAMS:
                 bench.check_time()
                 figures = _measure_streams(client.base_url.port, Load(num_streams, num_tokens))
                 if side == "raylm":

@@ -169,7 +169,7 @@ def train(peer: str, method: str, model: str, file: str, batch_size: int) -> lis
 
 def main() -> None:
     peer, method, model, *workloads = sys.argv[1:]
-    sys.modules["vllm"] = None  # type: ignore[assignment]  # the peers would import it, which slows their start
+    sys.modules.update(dict.fromkeys(["vllm", "deepspeed"]))  # the peers would import them, which slows their start
     if peer == UNSLOTH:
         import unsloth  # noqa: F401  (it patches the other libraries, so it has to come first)
     pairs = zip(workloads[::2], workloads[1::2], strict=True)

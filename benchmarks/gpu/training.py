@@ -91,6 +91,8 @@ def _compare(
     bench: Bench, model: Path, method: str, settings: Sequence[str], batch_sizes: Sequence[int], peers: Sequence[str]
 ) -> Iterator[Result]:
     """Trains with raylm and then with each peer, for one epoch on the same rows."""
+    if bench.is_rehearsal:
+        batch_sizes = range(2, 2 + len(batch_sizes))
     files = {}
     commands = []
     for size in batch_sizes:
