@@ -173,7 +173,7 @@ def test_every_script_is_measured() -> None:
     tools = {"measure", "charts", "headlines", "rounds", "optimizer_table", "rate_trials", "watching"}
     scripts = {file.stem for file in (measure.ROOT / "benchmarks").glob("[!_]*.py")} - tools
     assert scripts == {*measure.RUNS, "real_size"}
-    assert {file.stem for file in measure.RESULTS.iterdir()} <= scripts
+    assert {file.stem for file in measure.RESULTS.iterdir()} <= {*scripts, "gpu"}
 
 
 def test_the_default_rates_are_the_measured_ones() -> None:
