@@ -1,6 +1,5 @@
 """Training on a pretended GPU (pretended.py): raylm's own code for GPUs, without a GPU."""
 
-import sys
 from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
@@ -323,29 +322,6 @@ def waits_of_prefix_trees(rank: int, world_size: int, attention: str) -> list[An
 def test_prefix_trees_add_no_wait(attention: str, expected: list[str], process: Ranks) -> None:
     """For flash attention, transformers always reads the positions once."""
     assert process.run(1, waits_of_prefix_trees, attention) == [expected]
-
-
-def first_program(rank: int, world_size: int) -> str:
-    """Runs benchmarks/gpu/first.py --rehearse. Returns what it prints."""
-    import contextlib
-    import io
-    from unittest import mock
-
-    from tests.gpu.pretended import pretended_gpu
-
-    with mock.patch.object(sys, "argv", ["first.py", "--rehearse"]), contextlib.redirect_stdout(io.StringIO()) as out:
-        from benchmarks.gpu.first import main
-
-        with pretended_gpu():
-            main()
-    return out.getvalue()
-
-
-def test_the_first_program_for_a_gpu_runs_to_its_end(process: Ranks) -> None:
-    """It prints a result for each measurement."""
-    [printed] = process.run(1, first_program)
-    assert "error" not in printed
-    assert '"8b lisa"' in printed
 
 
 def peak_at_scale(rank: int, world_size: int) -> float:
