@@ -3,37 +3,47 @@
 The state is quantized in blocks of 256 consecutive elements, each with its own scale (arXiv:2110.02861).
 """
 
+from collections import defaultdict
+from collections.abc import Callable
+from functools import wraps
 from typing import Any
 
-import torch
 from bitsandbytes.optim import AdamW8bit, Lion8bit
+from torch import Tensor
 
 
-class _Restorable:
-    """Accepts paged state from a checkpoint, which must move into bitsandbytes' pages."""
+class _PagedState(defaultdict[Tensor, dict[str, Any]]):
+    """Moves each parameter's restored state into bitsandbytes' pages at once, so resuming needs no extra VRAM."""
 
-    param_groups: list[dict[str, Any]]
-    state: dict[torch.Tensor, dict[str, Any]]
-    is_paged: bool
-    _has_stepped = False
-    _cpu_paged_warned = True
-    """Turns off the warning that CPUs do not support pages. Their state is in host memory anyway."""
+    def __init__(self, allocate: Callable[..., Tensor]) -> None:
+        super().__init__(dict)
+        self._allocate = allocate
 
-    @torch.no_grad()
-    def step(self, closure: None = None) -> None:
-        """Performs one step. Any state that precedes the first one was restored."""
-        if self.is_paged and not self._has_stepped:
-            for parameter, state in self.state.items():
-                for name in {"state1", "state2"} & state.keys():
-                    pages = self.get_state_buffer(parameter, dtype=state[name].dtype)  # type: ignore[attr-defined]
-                    state[name] = pages.copy_(state[name])
-        self._has_stepped = True
-        super().step()  # type: ignore[misc]
+    def __setitem__(self, parameter: Tensor, slots: dict[str, Any]) -> None:
+        for name in {"state1", "state2"} & slots.keys():
+            slots[name] = self._allocate(parameter, dtype=slots[name].dtype).copy_(slots[name])
+        super().__setitem__(parameter, slots)
 
 
-class AdamW(_Restorable, AdamW8bit):
+class AdamW(AdamW8bit):
     """AdamW with 8-bit state (arXiv:1711.05101, Algorithm 2)."""
 
+    @wraps(AdamW8bit.__init__)  # the signature lists the valid options
+    def __init__(self, *arguments: Any, **options: Any) -> None:
+        super().__init__(*arguments, **options)
+        _prepare_pages(self)
 
-class Lion(_Restorable, Lion8bit):
+
+class Lion(Lion8bit):
     """Lion with 8-bit state (arXiv:2302.06675, Algorithm 2)."""
+
+    @wraps(Lion8bit.__init__)
+    def __init__(self, *arguments: Any, **options: Any) -> None:
+        super().__init__(*arguments, **options)
+        _prepare_pages(self)
+
+
+def _prepare_pages(optimizer: AdamW8bit | Lion8bit) -> None:
+    if optimizer.is_paged:
+        optimizer.state = _PagedState(optimizer.get_state_buffer)
+        optimizer._cpu_paged_warned = True  # CPUs have no pages, but their state is in host memory anyway

@@ -89,6 +89,7 @@ def test_new_lengths_compile_nothing_late_in_a_run(tmp_path: Path) -> None:
     counters.clear()
     settings = _describe_run(tmp_path, longest=300) | {
         "training.compile": True,
+        "training.check_gradients": False,  # it would compile its own variants, before the first step
         "training.gradient_checkpointing": True,
         "training.max_steps": 16,
         "training.eval_interval_steps": 3,
