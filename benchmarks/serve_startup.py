@@ -25,6 +25,7 @@ import psutil
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 from benchmarks.rounds import NUM_ROUNDS, ROOT, summarize_rounds, take_turns
+from raylm.cluster.ray_internals import skip_cloud_detection
 from raylm.config.serving import ServeConfig
 from raylm.models.files.folder import resolve_model_folder
 from raylm.serving.application import make_replica_environment
@@ -102,7 +103,8 @@ def run_ray_llm(folder: str, port: int) -> None:
     from ray.serve.llm import LLMConfig, build_openai_app
 
     config = config_of(NAME, folder)
-    ray.init(num_cpus=4, include_dashboard=False, log_to_driver=False)
+    with skip_cloud_detection():
+        ray.init(num_cpus=4, include_dashboard=False, log_to_driver=False)
     serve.start(http_options={"host": "127.0.0.1", "port": port})
     model = LLMConfig(
         model_loading_config={"model_id": NAME, "model_source": folder},

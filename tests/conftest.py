@@ -48,6 +48,8 @@ os.environ.pop("RAY_API_SERVER_ADDRESS", None)
 # Known to Ray's workers too, which start with this environment, and never the user's own.
 os.environ |= {"AWS_ACCESS_KEY_ID": "raylm-test", "AWS_SECRET_ACCESS_KEY": "raylm-test-secret"}
 os.environ |= {"AWS_DEFAULT_REGION": "us-east-1", "AWS_EC2_METADATA_DISABLED": "true"}
+# Google's and Azure's clients find no credentials either, instead of the user's or those of a metadata service.
+os.environ |= {"GOOGLE_APPLICATION_CREDENTIALS": os.devnull, "AZURE_TOKEN_CREDENTIALS": "EnvironmentCredential"}
 os.environ.setdefault("OMP_WAIT_POLICY", "passive")  # for engines, which raylm gives a thread for each core
 os.environ |= {"RAY_metrics_report_interval_ms": "4000"}  # a test waits for exported metrics; the default is 10 s
 os.environ["TERM"] = "xterm"  # a dumb terminal gets no progress bars

@@ -25,6 +25,8 @@ RUN useradd --create-home --uid 1000 raylm && install --directory --owner raylm 
     && echo "PATH=$PATH" > /etc/profile.d/raylm.sh
 USER 1000
 WORKDIR /home/raylm/app
+# Without this file, `ray start` asks the clouds' metadata services where it's running. `ray up` replaces it.
+RUN echo "{}" > /home/raylm/ray_bootstrap_config.yaml
 
 # Only the files that the installation needs: other changes then use the cached layer.
 COPY --chown=1000 Makefile pyproject.toml README.md LICENSE ./

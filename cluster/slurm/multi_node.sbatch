@@ -26,8 +26,9 @@ if ((memory_mib > 0)); then
   RAY_DEFAULT_OBJECT_STORE_MAX_MEMORY_BYTES=$((memory_mib * 2 ** 20 * 30 / 100))
 fi
 
+# This is `ray start`, without its requests to the clouds' metadata services.
 start_ray() {
-  ray start --num-cpus="$SLURM_CPUS_PER_TASK" --min-worker-port=0 --max-worker-port=0 \
+  python -P -m raylm.cluster.ray_start --num-cpus="$SLURM_CPUS_PER_TASK" --min-worker-port=0 --max-worker-port=0 \
     --dashboard-agent-listen-port=0 "$@" >/dev/null
 }
 

@@ -16,6 +16,7 @@ from raylm.cluster.ray_internals import (
     ignore_uv_run,
     keep_sigterm_handler,
     size_object_store,
+    skip_cloud_detection,
     skip_log_monitor,
     stop_failed_node,
 )
@@ -60,6 +61,7 @@ def start_local_ray(ray: ModuleType, num_cpus: int) -> None:
             with (
                 keep_sigterm_handler(),
                 ignore_uv_run(),
+                skip_cloud_detection(),
                 skip_log_monitor(),
                 _keep_token_private(),
                 _set_executable(python),

@@ -10,12 +10,14 @@ import inspect
 import json
 import os
 import signal
+import site
 import threading
 import traceback
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
+from pathlib import Path
 from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
@@ -145,6 +147,49 @@ def skip_log_monitor() -> Iterator[None]:
         yield
     finally:
         vars(parameter)["RayParams"] = ray_params
+
+
+@contextmanager
+def skip_cloud_detection() -> Iterator[None]:
+    """Keeps a head node that starts within the block from asking the clouds' metadata services where it's running.
+
+    Ray's dashboard process does that even with usage statistics and the dashboard turned off. No setting prevents it,
+    and only this process may get `make_dashboard_environment`, since workers need the user's home folder.
+    """
+    from ray._private import ray_constants, services
+
+    start = services.start_ray_process
+
+    def start_process(command: list[str], process_type: str, *arguments: Any, **options: Any) -> Any:
+        if process_type == ray_constants.PROCESS_TYPE_DASHBOARD:
+            options["env_updates"] = make_dashboard_environment() | (options.get("env_updates") or {})
+        return start(command, process_type, *arguments, **options)
+
+    vars(services)["start_ray_process"] = start_process
+    try:
+        yield
+    finally:
+        vars(services)["start_ray_process"] = start
+
+
+def make_dashboard_environment() -> dict[str, str]:
+    """Returns variables that give Ray's dashboard a home folder with a cluster config, so that it has no cloud to
+    detect. They also point to the files that it needs from the user's home."""
+    variables = {"HOME": str(Path(__file__).with_name("dashboard_home")), "PYTHONUSERBASE": site.getuserbase()}
+    for name, file in (("RAY_AUTH_TOKEN_PATH", "auth_token"), ("RAY_USAGE_STATS_CONFIG_PATH", "config.json")):
+        path = os.path.expanduser(f"~/.ray/{file}")
+        if name not in os.environ and os.access(path, os.R_OK):
+            variables[name] = path
+    if os.environ.get("RAY_USAGE_STATS_ENABLED") == "0":
+        variables["RAY_USAGE_STATS_REPORT_URL"] = ""  # after `ray start`, it would report that statistics are off
+    return variables
+
+
+def run_ray_start() -> None:
+    """Runs `ray start` in this process, with this process's arguments, and exits."""
+    from ray.scripts.scripts import start
+
+    start()
 
 
 def size_object_store(free_bytes: int) -> int:

@@ -33,7 +33,10 @@ cp -r jobs examples/tickets.csv "$work/project" # without raylm/, which would hi
 cd "$work"
 RAY_AUTH_TOKEN=$("$python" -c "import secrets; print(secrets.token_hex())")
 export PATH=$work/venv/bin:/usr/bin:/bin RAY_TMPDIR=$work RAY_AUTH_MODE=token RAY_AUTH_TOKEN
-ray start --head --block --disable-usage-stats --num-cpus=4 --num-gpus=0 --port="$gcs" --dashboard-port="$dashboard" \
+# With this file in its home folder, Ray doesn't ask the clouds' metadata services where it's running.
+echo "{}" >ray_bootstrap_config.yaml
+XDG_CONFIG_HOME=${XDG_CONFIG_HOME:-~/.config} XDG_CACHE_HOME=${XDG_CACHE_HOME:-~/.cache} HOME=$work RAY_USAGE_STATS_REPORT_URL='' \
+    ray start --head --block --disable-usage-stats --num-cpus=4 --num-gpus=0 --port="$gcs" --dashboard-port="$dashboard" \
     --dashboard-agent-listen-port="$agent" --ray-client-server-port="$client" --min-worker-port=0 --max-worker-port=0 >ray.log &
 address=http://127.0.0.1:$dashboard
 request=(curl --silent --fail --max-time 60 --retry 150 --retry-delay 2 --retry-max-time 300 --retry-all-errors)

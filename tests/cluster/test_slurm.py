@@ -5,7 +5,6 @@ import os
 import pwd
 import shutil
 import subprocess
-import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -174,7 +173,7 @@ def test_one_node_loses_no_step_to_a_requeue_or_the_time_limit(slurm: Hosts) -> 
 
 @pytest.mark.parametrize("host", ["h1", "h2"])
 def test_a_node_that_cannot_start_ray_fails_the_job(slurm: Hosts, host: str) -> None:
-    ray = str(Path(sys.executable).with_name("ray"))
+    ray = str(ROOT / "raylm/cluster/ray_start.py")
     run(slurm, host, "mount", "--bind", "/bin/false", ray)
     try:
         assert SlurmJob(slurm, "multi_node", "true").wait_for_end()[0] == "FAILED"

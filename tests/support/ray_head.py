@@ -20,6 +20,7 @@ from tests.support.processes import is_running, long_temp_dir
 from tests.support.waiting import wait_until
 
 BIN = Path(sys.executable).parent
+RAY_START = [str(BIN / "ray"), "start"]
 _AGENT_PORTS = ("dashboard-agent-listen-port", "dashboard-agent-grpc-port", "runtime-env-agent-port")
 
 
@@ -85,7 +86,7 @@ def head_node(
 
 @contextmanager
 def _run_node(options: list[str], environment: Mapping[str, str], *, log: Path) -> Iterator[None]:
-    command = [make_shell_safe_python(), str(BIN / "ray"), "start", "--block", "--disable-usage-stats", *options]
+    command = [make_shell_safe_python(), *RAY_START, "--block", "--disable-usage-stats", *options]
     command += [f"--{name}={free_port()}" for name in (*_AGENT_PORTS, "metrics-export-port")]
     command += ["--min-worker-port=0", "--max-worker-port=0"]  # nodes on one machine would race for the default range
     with log.open("w") as output:

@@ -132,10 +132,9 @@ def test_passwords_stay_out_of_urls_and_messages() -> None:
 
 def test_google_and_azure_urls_have_their_file_systems() -> None:
     """There is no server, so only the type of the file system is checked."""
-    assert resolve_filesystem("gs://box/a/b.jsonl")[0].type_name == "gcs"
-    assert resolve_filesystem("abfs://box@account.dfs.core.windows.net/a.jsonl")[0].type_name == "abfs"
-    message = stopped_by("abfs://box@account.dfs.core.windows.net/a.jsonl")
-    assert message.startswith("abfs://box@account.dfs.core.windows.net/a.jsonl: cannot be listed: ")
+    assert resolve_filesystem("gs://anonymous@box/a/b.jsonl")[0].type_name == "gcs"
+    azure = "abfs://box@account.dfs.core.windows.net/a.jsonl?credential_kind=anonymous"
+    assert resolve_filesystem(azure)[0].type_name == "abfs"
 
 
 def test_another_object_has_another_fingerprint(bucket: Any) -> None:

@@ -1,0 +1,2 @@
+# Without this file in its home folder, Ray's dashboard asks the clouds' metadata services where it's running.
+{}
