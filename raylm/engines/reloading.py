@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from torch import Tensor, nn
 from vllm.model_executor.layers.attention import is_deferred_attention_layer
 from vllm.model_executor.layers.fused_moe.routed_experts import RoutedExperts
-from vllm.model_executor.layers.vocab_parallel_embedding import ParallelLMHead
+from vllm.model_executor.layers.vocab_parallel_embedding import ParallelLMHead, VocabParallelEmbedding
 from vllm.model_executor.model_loader import get_model_loader
 from vllm.model_executor.model_loader.reload import finalize_layerwise_reload, initialize_layerwise_reload
 from vllm.model_executor.model_loader.reload.layerwise import get_layerwise_info
@@ -24,13 +24,20 @@ _GPT_OSS_EXPERTS = re.compile(r"(.+\.experts)\.((?:gate_up|down)_proj(?:_bias)?)
 
 
 def reload_from_files(worker: "WorkerBase", folder: str, revision: str | None) -> None:
-    """Gives a worker the weights of another model with the same config. Raises ModelError if vLLM skips one."""
+    """Gives a worker the weights of another model with the same config.
+
+    Raises:
+        ModelError: vLLM skips a weight, or can't keep two apart.
+    """
     model = worker.get_model()
     config = copy(worker.model_config)
     config.model = folder
     config.revision = revision
+    weights: Iterable[tuple[str, Tensor]] = get_model_loader(worker.load_config).get_all_weights(config, model)
+    if _has_tied_head(model):
+        weights = _refuse_own_head(weights, config.get_vocab_size())
     start_reload(model, config)
-    load_weights(model, config, get_model_loader(worker.load_config).get_all_weights(config, model))
+    load_weights(model, config, weights)
     finish_reload(model, config)
 
 
@@ -94,6 +101,28 @@ def check_reloaded(model: nn.Module) -> None:
             f"vLLM did not load trained values for {len(names)} of its weights, such as {names[0]}.",
             "Rollouts wouldn't come from the trained model. Use a different model for online training.",
         )
+
+
+def _has_tied_head(model: nn.Module) -> bool:
+    """Returns whether the output layer is the embedding. vLLM decides that at startup, from the first model's files."""
+    tables = [layer for layer in model.modules() if isinstance(layer, VocabParallelEmbedding)]
+    has_head = any(isinstance(layer, ParallelLMHead) for layer in tables)
+    return not has_head or len({layer.weight.data_ptr() for layer in tables}) < len(tables)
+
+
+def _refuse_own_head(weights: Iterable[tuple[str, Tensor]], vocab_size: int) -> Iterator[tuple[str, Tensor]]:
+    """Yields the weights, and then raises ModelError if they had an output layer that isn't a copy of the embedding.
+    A config can say that the two are tied although they differ, as after merging an adapter's `modules_to_save`."""
+    head = None
+    tables = []
+    for key, weight in weights:
+        if key.endswith("lm_head.weight"):
+            head = weight
+        elif weight.shape[:1] == (vocab_size,):
+            tables.append(weight)
+        yield key, weight
+    if head is not None and not any(head.equal(table) for table in tables):
+        raise ModelError("lm_head.weight", "differs from the embedding, but the engine has tied the two.")
 
 
 def _is_gpt_oss(config: "ModelConfig") -> bool:

@@ -11,6 +11,7 @@ from typing import Any
 import psutil
 import pytest
 import torch
+from safetensors.torch import load_file, save_file
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from raylm.config.inference import InferenceConfig, SamplingConfig
@@ -105,6 +106,26 @@ def test_one_process_answers_as_each_model_in_turn(tmp_path: Path) -> None:
     log = Path(raised.value.problem.partition("(see ")[2].rstrip(")."))
     assert "vllm" in log.read_text().lower()
     shutil.rmtree(log.parent)
+
+
+@pytest.mark.slow
+@pytest.mark.needs_vllm
+def test_an_output_layer_that_is_only_said_to_be_tied_gets_its_own_engine(tmp_path: Path) -> None:
+    """All three configs say that it's tied. A stored copy of the embedding, as in Qwen3's files, is no difference."""
+    tied = build_tiny_model(tmp_path / "tied", hidden_size=128)
+    weights = load_file(tied / "model.safetensors")
+    embedding = weights["model.embed_tokens.weight"]
+    folders = [tied]
+    for name, head in (("copied", embedding.clone()), ("own", 0.1 * torch.randn_like(embedding))):
+        folders.append(shutil.copytree(tied, tmp_path / name))
+        save_file(weights | {"lm_head.weight": head}, folders[-1] / "model.safetensors", {"format": "pt"})
+    configs = [InferenceConfig(model=str(folder), backend="vllm", dtype="float32") for folder in folders]
+    engines = []
+    with closing(EngineSlot()) as slot:
+        for plan, folder in zip(plan_engines(configs, GenerationLoad()), folders, strict=True):
+            engines.append(slot.load(plan))
+            assert generate(engines[-1]) == generate_with_transformers(folder)
+    assert engines[0] is engines[1]
 
 
 @pytest.mark.slow
