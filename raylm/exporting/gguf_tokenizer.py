@@ -3,13 +3,16 @@
 The file can't describe how text is split into words. It can only name one of llama.cpp's built-in pre-tokenizers.
 """
 
+import datetime
 import json
 import re
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from raylm.data.problems import RowProblem
 from raylm.data.templates.chat import ChatTemplate
+from raylm.data.templates.thinking_switch import render_trial_prompt
 from raylm.errors import ModelError
+from raylm.models.template_defaults import freeze_date, ignore_variable
 from raylm.models.tokenizer_repair import drop_offsets
 
 if TYPE_CHECKING:
@@ -101,7 +104,13 @@ PRE_TOKENIZERS = {
 
 
 def write_gguf_tokenizer(
-    writer: "GGUFWriter", tokenizer: "PreTrainedTokenizerFast", name: str, *, vocab_size: int, ends: list[int]
+    writer: "GGUFWriter",
+    tokenizer: "PreTrainedTokenizerFast",
+    name: str,
+    *,
+    vocab_size: int,
+    ends: list[int],
+    date: datetime.date | None,
 ) -> None:
     """Writes a tokenizer and its chat template to a gguf.GGUFWriter.
 
@@ -109,6 +118,7 @@ def write_gguf_tokenizer(
         name: The model, for messages.
         vocab_size: Number of tokens in the embedding.
         ends: Ids of the tokens that end completions.
+        date: The day that the chat template showed in training.
 
     Raises:
         NeedsConverterError: llama.cpp would split text differently.
@@ -144,7 +154,18 @@ def write_gguf_tokenizer(
         writer.add_uint32(f"{_KEY}{key}", token_id)
     writer.add_add_bos_token(adds_bos(tokenizer))
     if tokenizer.chat_template:
-        writer.add_chat_template(tokenizer.get_chat_template())
+        writer.add_chat_template(_keep_trained_prompt(tokenizer.get_chat_template(), date))
+
+
+def _keep_trained_prompt(template: str, date: datetime.date | None) -> str:
+    """Returns a chat template that gives the trained prompt in Ollama and llama.cpp's server.
+
+    Both pass `enable_thinking=true` unless a request says otherwise, so a template can't tell whether that was asked
+    for. If it isn't the template's default, it's ignored. A model that thinks by default keeps its switch.
+    """
+    if render_trial_prompt(template, {"enable_thinking": True}) != render_trial_prompt(template, {}):
+        template = ignore_variable(template, "enable_thinking")
+    return freeze_date(template, date) if date else template
 
 
 def adds_bos(tokenizer: "PreTrainedTokenizerFast") -> bool:

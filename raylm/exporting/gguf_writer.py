@@ -15,6 +15,7 @@ from raylm.cluster.ray_jobs import check_outlasts_job
 from raylm.config.shared import ModelConfig
 from raylm.errors import ModelError, first_line, suggest_name
 from raylm.exporting.gguf_tokenizer import NeedsConverterError, write_gguf_tokenizer
+from raylm.models.files.export_record import find_record
 from raylm.models.files.folder import has_score_head, read_json
 from raylm.models.files.generation_config import list_eos_token_ids
 from raylm.models.files.weight_files import list_weight_files, read_headers
@@ -113,7 +114,9 @@ def _write_file(folder: Path, file: Path, gguf_type: str) -> None:
         tensors |= _write_rope(writer, config, architecture, folder)
         vocab_size = tensors["token_embd.weight"].shape[0]
         tokenizer = load_tokenizer(str(folder))
-        write_gguf_tokenizer(writer, tokenizer, str(folder), vocab_size=vocab_size, ends=_read_end_token_ids(folder))
+        ends = _read_end_token_ids(folder)
+        date = find_record(folder).date
+        write_gguf_tokenizer(writer, tokenizer, str(folder), vocab_size=vocab_size, ends=ends, date=date)
         for name, (shape, storage, _) in tensors.items():
             block, size = gguf.GGML_QUANT_SIZES[storage]
             writer.add_tensor_info(name, shape, np.dtype(np.float32), math.prod(shape) // block * size, storage)

@@ -1,7 +1,8 @@
 """Writes the Modelfile that makes Ollama prompt a GGUF file as it was trained.
 
-Ollama needs a Go template instead of the file's Jinja one. All text enters that template as escaped string literals, so
-nothing in a system prompt or a chat template can act as a Go action or a Modelfile command.
+Ollama uses the Modelfile's Go template. Since 0.30, it prefers the file's Jinja one if that has tools or thinking (see
+gguf_tokenizer.py). All text enters the Go template as escaped string literals, so nothing in a system prompt or a chat
+template can act as a Go action or a Modelfile command.
 """
 
 import hashlib

@@ -4,6 +4,7 @@ Each default is one line of Jinja in front of the unchanged template, so it work
 syntax that llama.cpp's Jinja engine also supports.
 """
 
+import datetime
 import json
 import re
 
@@ -18,6 +19,7 @@ _SYSTEM_START = (
     "{%- set messages = [{'role': 'system', 'content': "
 )
 _SYSTEM_LINE = re.compile(f'^{re.escape(_SYSTEM_START)}[^"]*"(.*)".*\n', re.MULTILINE)
+_TODAY = re.compile(r"""\bstrftime_now\(\s*(["'])([^"'\\]*)\1\s*\)""")
 _VARIABLE_LINE = re.compile(
     r'^{%- if (\w+) is not defined -%}{%- set \1 = (".*"|true|false|-?\d[\d.e+-]*) -%}' + re.escape(_END), re.MULTILINE
 )
@@ -27,6 +29,16 @@ def add_default_variable(template: str, name: str, value: TemplateValue) -> str:
     """Returns a template that sets a variable unless the request does."""
     literal = _quote(value) if isinstance(value, str) else json.dumps(value)
     return f"{{%- if {name} is not defined -%}}{{%- set {name} = {literal} -%}}{_END}{template}"
+
+
+def ignore_variable(template: str, name: str) -> str:
+    """Returns a template that keeps its default for a variable, whatever the request says."""
+    return f"{{%- if {name} is defined -%}}{{%- set {name} = left_undefined -%}}{_END}{template}"
+
+
+def freeze_date(template: str, date: datetime.date) -> str:
+    """Returns a template that shows `date` instead of today's."""
+    return _TODAY.sub(lambda call: _quote(date.strftime(call[2])), template)
 
 
 def set_default_system(template: str, system: str, *, as_parts: bool = False) -> str:
