@@ -92,7 +92,7 @@ def export_adapter(
     model = peft_model.get_base_model()
     peft_model.active_peft_config.revision = get_loaded_commit(model.config)
     base = sample_base(model.name_or_path, get_loaded_commit(model.config))
-    with write_model_folder(target) as scratch:
+    with write_model_folder(target, model.config) as scratch:
         # New tokens are part of the adapter. By default, PEFT would look up the base model on the Hub.
         peft_model.save_pretrained(scratch, safe_serialization=True, save_embedding_layers=False)
         (scratch / "README.md").unlink()  # an empty model card

@@ -32,6 +32,8 @@ from raylm.models.files.folder import (
     resolve_model_folder,
 )
 from raylm.models.files.generation_config import check_generation_config, repair_generation_config
+from raylm.models.files.hub_snapshot import is_hub_id, list_snapshot
+from raylm.models.files.missing_files import explain_missing_config
 from raylm.models.files.weight_files import (
     find_main_dtype,
     find_weight_files,
@@ -70,6 +72,8 @@ def load_model_config(config: ModelConfig, *, setting: str = "model.path") -> "P
     folder = fetch_model(resolve_model_folder(config.path, needs_weights=False), config.revision, weights=False)
     if is_adapter(folder):  # Transformers would load the base that it names, even a local path
         raise ModelError(config.path, "is an adapter, not a model.", "Use the model that it was trained on.")
+    if is_hub_id(config.path) and not Path(folder, "config.json").is_file():
+        raise explain_missing_config(config.path, Path(folder), list_snapshot(config.path, Path(folder)))
     runs_own_code = uses_own_model_class(config)
     try:
         with explain_code_failure(config.path, runs_own_code):

@@ -7,7 +7,8 @@ from typing import TYPE_CHECKING, Any
 
 from raylm.errors import TORCHVISION, ModelError, first_line
 from raylm.models.files.download import fetch_model
-from raylm.models.files.folder import read_config_json
+from raylm.models.files.folder import read_config_json, read_json
+from raylm.models.files.missing_files import check_tokenizer_files
 from raylm.models.remote_code import USE_BUILT_IN, explain_code_failure, needs_own_code
 from raylm.models.tokenizer_repair import repair_tokenizer
 
@@ -32,10 +33,14 @@ def load_tokenizer(
 
     local = fetch_model(folder, revision, weights=False)
     runs_own_code = trust_remote_code and needs_own_code(local)
+    if not runs_own_code:
+        check_tokenizer_files(folder, Path(local))
     try:
         with explain_code_failure(folder, runs_own_code):
             tokenizer = AutoTokenizer.from_pretrained(local, trust_remote_code=runs_own_code)
     except (OSError, ValueError) as error:
+        for file in sorted(Path(local).glob("*.json")):
+            read_json(file)  # names a truncated file, which Transformers doesn't
         problem = f"cannot load the tokenizer: {first_line(error)}"
         raise ModelError(folder, problem, "Check the path or Hub ID.") from None
     except ImportError as error:

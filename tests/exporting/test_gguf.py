@@ -254,7 +254,7 @@ def test_a_file_that_llama_cpp_would_misread_is_not_written(tmp_path: Path) -> N
         write_gguf(tmp_path / "model", tmp_path / "a.gguf", "f16")
     (tmp_path / "model" / "tokenizer.json").unlink()
     config.write_text(config.read_text().replace('"gelu"', '"silu"'))
-    with pytest.raises(ModelError, match="cannot load the tokenizer"):
+    with pytest.raises(ModelError, match=r"has no tokenizer\.json"):
         write_gguf(tmp_path / "model", tmp_path / "a.gguf", "f16")
     assert [path.name for path in tmp_path.iterdir()] == ["model"]
 

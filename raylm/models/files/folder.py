@@ -21,6 +21,7 @@ from raylm.models.files.download import MODEL_CONFIGS, ONLY_PICKLE, fetch_model,
 from raylm.models.files.hub_snapshot import INDEX_FILE, find_downloaded_commit, is_hub_id
 from raylm.models.files.legacy_keys import add_config_keys, add_tokenizer_keys
 from raylm.models.files.licenses import copy_licenses, list_copied_licenses, list_licenses
+from raylm.models.files.missing_files import explain_missing_config, refuse_broken_links
 from raylm.storage.files import LFS_POINTER, LFS_START, get_user_cache, is_lfs_pointer, write_atomically
 from raylm.storage.filesystem import format_path, get_scheme
 from raylm.storage.locks import is_locked, lock_file, work_folder
@@ -252,28 +253,25 @@ def _check_folder(folder: AnyPath, *, needs_weights: bool) -> None:
     if not names and not folder.is_dir():
         raise ModelError(str(folder), "there are no objects at this URI.", "Check the bucket and the path.")
     if set(names).isdisjoint(MODEL_CONFIGS):
-        raise ModelError(str(folder), "has no config.json, so it is not a model folder.", _suggest_subfolder(folder))
+        raise explain_missing_config(str(folder), folder, names)
     if isinstance(folder, Path):
         # tokenizer.model and similar files are read only if there is no tokenizer.json.
         used = [name for name in names if "tokenizer.json" not in names or name.endswith((".safetensors", ".json"))]
-        refuse_lfs_pointers([folder / name for pattern in _MODEL_FILES for name in fnmatch.filter(used, pattern)])
+        files = [folder / name for pattern in _MODEL_FILES for name in fnmatch.filter(used, pattern)]
+        refuse_broken_links(files)
+        refuse_lfs_pointers(files)
     if fnmatch.filter(names, "*.safetensors"):
         if "adapter_config.json" not in names:  # models/lora/files.py checks adapters
             check_weight_files(folder)
+        if fnmatch.filter(names, "model-*-of-*.safetensors") and {INDEX_FILE, "model.safetensors"}.isdisjoint(names):
+            raise ModelError(
+                str(folder), f"has sharded weights, but no {INDEX_FILE}.", "Copy the complete model folder."
+            )
         return
     if any(folder.glob("*.bin")) or any(folder.glob("*.pt")):
         raise ModelError(str(folder), *ONLY_PICKLE)
     if needs_weights:
         raise ModelError(str(folder), "has no weights (*.safetensors).", "Copy the complete model folder.")
-
-
-def _suggest_subfolder(folder: AnyPath) -> str:
-    """Returns advice for a folder that may have a model further down, as the Hub cache's `models--ORG--NAME` does."""
-    if isinstance(folder, Path):
-        files = [file for name in MODEL_CONFIGS for at in ("*", "snapshots/*") for file in folder.glob(f"{at}/{name}")]
-        if files:
-            return f"Did you mean {' or '.join(str(file.parent) for file in sorted(files)[:3])}?"
-    return "Use the folder that holds the model's config.json and weights."
 
 
 def refuse_lfs_pointers(files: Sequence[Path]) -> None:
@@ -319,7 +317,7 @@ def write_model_folder(target: Path, hf_config: "PreTrainedConfig | None" = None
     added to `target` are kept. If a process was killed while it replaced `target`, the next call restores it.
 
     Args:
-        hf_config: The Transformers configuration that the block writes. config.json then keeps the keys of its base.
+        hf_config: The configuration of the model that the block writes or adapts. The files keep its base's keys.
     """
 
     def keep_files(work: Path) -> None:
@@ -353,10 +351,15 @@ def _finish_configs(folder: Path, hf_config: "PreTrainedConfig | None") -> None:
     config = read_json(folder / "config.json")
     tokenizer_config = read_json(folder / "tokenizer_config.json")
     base = {}
+    base_tokenizer = {}
     if hf_config is not None and hf_config.name_or_path:
-        base = read_config_json(hf_config.name_or_path, get_loaded_commit(hf_config))
-    add_config_keys(config, base, hf_config)
-    add_tokenizer_keys(tokenizer_config)
+        source = Path(fetch_model(hf_config.name_or_path, get_loaded_commit(hf_config), weights=False))
+        base = read_json(source / "config.json")
+        base_tokenizer = read_json(source / "tokenizer_config.json")
+    if config:
+        add_config_keys(config, base, hf_config)
+    if tokenizer_config:
+        add_tokenizer_keys(tokenizer_config, base_tokenizer, folder / "tokenizer.json")
     for name, content in (("config.json", config), ("tokenizer_config.json", tokenizer_config)):
         if content:
             _drop_missing_classes(content, folder)

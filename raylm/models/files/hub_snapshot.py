@@ -31,8 +31,8 @@ INDEX_FILE = "model.safetensors.index.json"
 SUBFOLDER = re.compile(r"additional_chat_templates|\d_\w+|\w*Pooling")
 """The subfolders that belong to a model. Others hold checkpoints or more copies of the weights."""
 _HUB_ID = re.compile(r"(?!runs/)\w[\w.-]*(/[\w.-]+)?")
-_TOKENIZER = ("*tokenizer*", "*vocab*", "*.model", "*.tiktoken", "*.spm", "*.codes")
-_SETTINGS = ("*.json", "*.jinja", "*merges.txt", "*.py", *_TOKENIZER, *LICENSE_FILES)
+TOKENIZER_FILES = ("*tokenizer*", "*vocab*", "*.model", "*.tiktoken", "*.spm", "*.codes")
+_SETTINGS = ("*.json", "*.jinja", "*merges.txt", "*.py", *TOKENIZER_FILES, *LICENSE_FILES)
 _WEIGHTS = (".safetensors", ".bin", ".pt")
 _ESSENTIAL = (
     "*config.json",
@@ -154,7 +154,7 @@ def _is_usable(model: str, folder: Path, need: Need) -> bool:
         return False
     if need != "settings":
         return bool(weights)
-    vocabularies = [name for name in names if _matches(name, _TOKENIZER) and not name.endswith("_config.json")]
+    vocabularies = [name for name in names if _matches(name, TOKENIZER_FILES) and not name.endswith("_config.json")]
     return any((folder / name).exists() for name in vocabularies) if vocabularies else bool(listing)
 
 

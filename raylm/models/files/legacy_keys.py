@@ -1,4 +1,4 @@
-"""Keeps config files written by Transformers 5 readable by Transformers 4.
+"""Keeps config files written by Transformers 5 readable by Transformers 4, and by tools such as llama.cpp's converter.
 
 Without the old keys, Transformers 4 silently uses defaults, such as a RoPE base of 10,000 or 128 experts. Renamed keys
 are found by comparing against the base model's file, so no per-family list is needed. This can go once exports no
@@ -7,7 +7,9 @@ longer need to load in Transformers 4.
 
 import dataclasses
 import json
+import re
 from collections.abc import Mapping
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from pydantic import JsonValue
@@ -18,15 +20,44 @@ if TYPE_CHECKING:
 JsonObject = dict[str, Any]
 """Content of a JSON file, or of a part of it."""
 
+_STALE_TOKENIZER_KEYS = re.compile(r"chat_template|auto_map|device_map|slow_tokenizer_class|.*name_or_path|.*_file")
+"""A base's keys that training may have changed, or that refer to its own files and machine."""
 
-def add_tokenizer_keys(written: JsonObject) -> None:
-    """Changes the content of tokenizer_config.json, so that Transformers 4 can load the tokenizer."""
-    for key in ("backend", "is_local", "local_files_only"):
-        written.pop(key, None)
+
+def add_tokenizer_keys(written: JsonObject, base: Mapping[str, Any], tokenizer_file: Path) -> None:
+    """Changes the content of tokenizer_config.json, so that Transformers 4 and other tools read the same tokenizer.
+
+    Args:
+        base: Content of the base model's tokenizer_config.json; may be empty.
+        tokenizer_file: The tokenizer.json that was written.
+    """
     if isinstance(written.get("extra_special_tokens"), list):
         written["additional_special_tokens"] = written.pop("extra_special_tokens")
     if written.get("tokenizer_class") == "TokenizersBackend":
         written["tokenizer_class"] = "PreTrainedTokenizerFast"
+    for key, value in base.items():
+        is_list = key == "extra_special_tokens" and isinstance(value, list)  # renamed above
+        if not (is_list or _STALE_TOKENIZER_KEYS.fullmatch(key)):
+            written.setdefault(key, value)
+    for key in ("backend", "is_local", "local_files_only"):
+        written.pop(key, None)
+    if tokenizer_file.is_file():
+        _describe_tokenizer_file(written, tokenizer_file)
+
+
+def _describe_tokenizer_file(written: JsonObject, file: Path) -> None:
+    """Sets the keys that Transformers 5 leaves to tokenizer.json. A base's values may differ from what was trained."""
+    from tokenizers import Tokenizer
+
+    tokenizer = Tokenizer.from_file(str(file))
+    written["added_tokens_decoder"] = {
+        str(index): token.__getstate__() for index, token in sorted(tokenizer.get_added_tokens_decoder().items())
+    }
+    tokenizer.no_padding()
+    encoded = tokenizer.encode("a")
+    for key, position in (("add_bos_token", 0), ("add_eos_token", -1)):
+        if key in written and encoded.ids:
+            written[key] = bool(encoded.special_tokens_mask[position])
 
 
 def add_config_keys(written: JsonObject, base: Mapping[str, Any], hf_config: "PreTrainedConfig | None") -> None:

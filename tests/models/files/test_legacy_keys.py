@@ -1,4 +1,4 @@
-"""config.json of an export keeps the keys of its base that transformers 5 renames."""
+"""An export's config files keep the keys of its base that Transformers 5 renames or drops."""
 
 import json
 from pathlib import Path
@@ -8,9 +8,14 @@ import pytest
 import torch
 from transformers import AutoConfig, AutoModelForCausalLM
 
+import raylm
 from raylm.exporting.save import export_model
 from raylm.models.files.folder import read_json, write_model_folder
+from raylm.models.tokenizer import load_tokenizer
 from tests.support.families import FAMILIES, SMALL
+from tests.support.in_process import train
+from tests.support.stages import configure_sft
+from tests.support.tiny_model import build_tiny_model
 
 
 def test_an_export_of_qwen3_moe_has_num_experts(tmp_path: Path, tokenizer: Any) -> None:
@@ -81,3 +86,50 @@ def test_keys_that_no_longer_hold_are_not_kept(tmp_path: Path) -> None:
     assert read_json(tmp_path / "dequantized/config.json").keys().isdisjoint({"temperature", "quantization_config"})
     changes = {"num_hidden_layers": 1, "layer_types": ["full_attention"]}
     assert "full_attention_interval" not in rewrite(tmp_path / "base", tmp_path / "draft", **changes)
+
+
+def write_published_tokenizer(base: Path, **keys: Any) -> dict[str, Any]:
+    """Writes the tiny model with a tokenizer_config.json as Transformers 4 wrote them, and returns that."""
+    tokens = read_json(build_tiny_model(base) / "tokenizer.json")["added_tokens"]
+    published = {
+        "added_tokens_decoder": {str(token.pop("id")): token for token in tokens},
+        "add_bos_token": False,
+        "add_eos_token": False,
+        "add_prefix_space": False,
+        "additional_special_tokens": ["<|im_start|>"],
+        "extra_special_tokens": {"boi_token": "<|im_start|>"},
+        "eos_token": "<|im_end|>",
+        "pad_token": "<|endoftext|>",
+        "legacy": True,
+        "model_max_length": 256,
+        "tokenizer_class": "PreTrainedTokenizerFast",
+        **keys,
+    }
+    (base / "tokenizer_config.json").write_text(json.dumps(published))
+    return published
+
+
+def test_exports_adapters_and_merges_keep_the_tokenizer_keys(tmp_path: Path) -> None:
+    published = write_published_tokenizer(tmp_path / "base")
+    train(configure_sft(tmp_path / "base", tmp_path / "run"))
+    raylm.merge_adapter(tmp_path / "run/adapter", tmp_path / "merged")
+    original = load_tokenizer(str(tmp_path / "base"))
+    for folder in ("run/export", "run/adapter", "merged"):
+        written = read_json(tmp_path / folder / "tokenizer_config.json")
+        assert {key: written.get(key) for key in published} == published, folder
+        assert load_tokenizer(str(tmp_path / folder)).all_special_tokens == original.all_special_tokens
+    assert not (tmp_path / "run/adapter/config.json").exists()
+
+
+def test_tokenizer_keys_describe_the_trained_tokenizer(tmp_path: Path) -> None:
+    """Transformers 5 ignores `add_bos_token`, so the model was trained without one."""
+    base = tmp_path / "base"
+    write_published_tokenizer(base, add_bos_token=True, chat_template="old", tokenizer_file="/home/me/tokenizer.json")
+    tokenizer = load_tokenizer(str(base))
+    tokenizer.add_tokens(["<new>"], special_tokens=True)
+    with write_model_folder(tmp_path / "out", AutoConfig.from_pretrained(base)) as scratch:
+        tokenizer.save_pretrained(scratch)
+    written = read_json(tmp_path / "out/tokenizer_config.json")
+    assert written["add_bos_token"] is False
+    assert written["added_tokens_decoder"][str(len(tokenizer) - 1)]["content"] == "<new>"
+    assert written.keys().isdisjoint({"chat_template", "tokenizer_file"})
