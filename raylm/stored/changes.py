@@ -80,5 +80,7 @@ CHANGES: list[Change] = [
     Added("job", "request.skip_bad_rows", was=False),
     Widened("job", "request.format"),
     Added("evaluation report", "runs", was={}),
+    # Format 17
+    Added("tracker", "status", was="finished"),
 ]
 """An entry's `kind` is the name of a `Stored` type, or `settings` for training settings wherever they're stored."""

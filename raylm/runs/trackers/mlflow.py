@@ -3,6 +3,7 @@
 import json
 import logging
 import os
+import tempfile
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -15,6 +16,7 @@ from raylm.config.metrics import MetricsConfig
 from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError
 from raylm.runs.run_dir import RunDir
+from raylm.runs.trackers.mlflow_model import write_model_files
 from raylm.runs.trackers.state import require_own_folder
 from raylm.storage.urls import hide_secrets
 
@@ -130,17 +132,20 @@ class MlflowEntry:
             self._client.log_batch(self._run_id, metrics=metrics, tags=tags)
 
     def add_model(self, files: Mapping[str, Path], step: int) -> None:
-        """Logs the files as the artifact `model/step-N`."""
+        """Logs the files as the model `model/step-N`."""
         if self._folder:  # the database says where artifacts go, and it may be a stranger's
             artifacts = self._folder / _ARTIFACTS
             expected = (artifacts / self._run_id / "artifacts").as_uri()
             has_links = any(path.is_symlink() for path in (artifacts, *artifacts.rglob("*")))
             if has_links or self._client.get_run(self._run_id).info.artifact_uri != expected:
                 raise ConfigError(str(self._folder / _DATABASE), "keeps its artifacts outside the run directory.")
-        with _wait_for_uploads():
+        path = f"model/step-{step}"
+        with _wait_for_uploads(), tempfile.TemporaryDirectory() as scratch:
             for name, file in files.items():
-                folder = str(PurePosixPath(f"model/step-{step}", name).parent)
-                self._client.log_artifact(self._run_id, str(file), folder)
+                self._client.log_artifact(self._run_id, str(file), str(PurePosixPath(path, name).parent))
+            # Last, so that an incomplete upload can't be registered.
+            write_model_files(files["config.json"].parent, Path(scratch), run_id=self._run_id, artifact_path=path)
+            self._client.log_artifacts(self._run_id, scratch, path)
 
 
 def _connect(uri: str) -> "MlflowClient":

@@ -14,6 +14,7 @@ from raylm.storage.files import write_atomically
 from raylm.stored.reader import Stored
 
 FOLDER = "tracking"
+RUNNING = "running"
 MODEL = "exported model"
 """The name in `sent` for the run's export."""
 
@@ -24,6 +25,8 @@ class TrackerState(TypedDict):
     place: list[str | None]
     run_id: str | None
     sent: dict[str, int]
+    status: str
+    """`running`, or what training closed the entry with: `finished`, `stopped` or `failed`."""
 
 
 _STATE = Stored("tracker", TrackerState)
@@ -41,7 +44,7 @@ def read_state(tracker_name: str, config: MetricsConfig, run_dir: Path) -> Track
         stored = _STATE.read(run_dir / FOLDER / f"{tracker_name}.json")
         if stored["place"] == place:
             return stored
-    return {"place": place, "run_id": None, "sent": {}}
+    return {"place": place, "run_id": None, "sent": {}, "status": RUNNING}
 
 
 def write_state(tracker_name: str, state: TrackerState, run_dir: Path) -> None:

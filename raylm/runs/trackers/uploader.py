@@ -20,7 +20,7 @@ from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError, RaylmError, first_line, suggest_extra
 from raylm.runs.metrics import METRICS_FILE, JsonlTail, read_metrics
 from raylm.runs.trackers.mlflow import MlflowTracker, resolve_tracking_uri
-from raylm.runs.trackers.state import MODEL, read_state, write_state
+from raylm.runs.trackers.state import MODEL, RUNNING, read_state, write_state
 from raylm.runs.trackers.tensorboard import TensorBoardTracker
 from raylm.runs.trackers.wandb import WandbTracker, has_api_key, is_offline
 from raylm.storage.urls import redact_secrets
@@ -161,6 +161,8 @@ class Uploader(threading.Thread):
                 self._send(lines)
                 if is_ending and self._tracker:
                     self._tracker.close(self._status)
+                    self._state["status"] = self._status
+                    self._save(self._state["sent"])
                 delay_s = POLL_S
                 lines = []
                 self.problem = ""
@@ -179,7 +181,9 @@ class Uploader(threading.Thread):
             self._tracker = TRACKERS[self.tracker_name](self._config, self.run_dir, self._state["run_id"])
             if self._tracker.run_id != self._state["run_id"]:
                 self._state["run_id"] = self._tracker.run_id
-                self._save({})
+                self._state["sent"] = {}
+            self._state["status"] = RUNNING
+            self._save(self._state["sent"])
         newest = dict(self._state["sent"])
         unsent = []
         for line in lines:

@@ -13,9 +13,10 @@ from raylm.config.metrics import MetricsConfig, WandbConfig
 from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError
 from raylm.runs.run_dir import RunDir
-from raylm.runs.trackers.state import require_own_folder
+from raylm.runs.trackers.state import RUNNING, read_state, require_own_folder
 from raylm.storage.files import get_user_cache
 from raylm.storage.urls import hide_secrets
+from raylm.utils.environment import set_default_variables
 
 if TYPE_CHECKING:
     import wandb
@@ -71,7 +72,7 @@ class WandbTracker:
 
     def close(self, status: str) -> None:
         """Finishes the run. W&B shows a stopped run as finished."""
-        self._run.finish(exit_code=1 if status == "failed" else 0)
+        self._run.finish(exit_code=_to_exit_code(status))
 
 
 class WandbEntry:
@@ -84,6 +85,7 @@ class WandbEntry:
         self._project = config.project
         self._entity = destination
         self._run_id = run_id
+        self._status = read_state("wandb", config, run.path)["status"]
         self._is_offline = is_offline(config.wandb)
         if self._is_offline:
             self._folder = require_own_folder(run)  # for `wandb sync`
@@ -104,7 +106,8 @@ class WandbEntry:
         """Logs the files as a version of the artifact `model-RUN_ID`, with the alias `step-N`."""
         import wandb
 
-        with self._reopen() as run:
+        staging = {"WANDB_DATA_DIR": str(self._folder / "wandb")}  # by default, it's in the user's home
+        with set_default_variables(staging), self._reopen() as run:
             artifact = wandb.Artifact(f"model-{self._run_id}", type="model", metadata={"step": step})
             for name, file in files.items():
                 # Offline, W&B needs its own copy (`mutable`), since the export may change before `wandb sync`.
@@ -121,7 +124,8 @@ class WandbEntry:
 
         settings = _make_settings()
         settings.x_disable_stats = True
-        settings.x_update_finish_state = False  # training decides whether the run has finished or failed
+        # Reopening marks the run as running, and W&B takes a running run that falls silent for crashed.
+        settings.x_update_finish_state = self._status != RUNNING
         self._folder.mkdir(parents=True, exist_ok=True)
         run = wandb.init(
             project=self._project,
@@ -136,7 +140,11 @@ class WandbEntry:
         try:
             yield run
         finally:
-            run.finish()
+            run.finish(exit_code=_to_exit_code(self._status))
+
+
+def _to_exit_code(status: str) -> int:
+    return 1 if status == "failed" else 0
 
 
 def _silence_client() -> None:

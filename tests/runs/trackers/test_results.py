@@ -1,6 +1,7 @@
 """Verdicts and exported models reach a run's own entry, and a stored run can't choose the server."""
 
 import json
+import shutil
 import sqlite3
 from contextlib import closing
 from http.server import BaseHTTPRequestHandler
@@ -15,7 +16,8 @@ from tests.runs.trackers.support import kill_server, make_run, recorded, start_m
 from tests.support.http_server import serve_http
 from tests.support.in_process import train
 from tests.support.ports import free_port
-from tests.support.stages import configure_sft
+from tests.support.stages import configure_dpo, configure_sft
+from tests.support.tiny_model import set_default_sampling
 
 pytestmark = pytest.mark.usefixtures("own_trackers")
 
@@ -50,6 +52,8 @@ def test_trackers_without_a_server_get_verdicts_and_the_model(
     (artifact,) = [record.artifact for record in records if record.HasField("artifact")]
     assert "step-2" in artifact.aliases
     assert {file.path for file in artifact.manifest.contents} >= {"config.json", "model.safetensors", "tokenizer.json"}
+    assert all(Path(file.local_path).is_relative_to(run / "wandb") for file in artifact.manifest.contents)
+    assert not (tmp_path / "home/.local").exists()
     assert "private" not in str(records)
 
     entry = MlflowClient(f"sqlite:///{run}/mlflow.db").get_run(recorded(run, "mlflow")["run_id"])
@@ -61,6 +65,39 @@ def test_trackers_without_a_server_get_verdicts_and_the_model(
     assert raylm.export(run).step == 2
     assert "keeps its artifacts outside the run directory" in caplog.text
     assert not (tmp_path / "elsewhere").exists()
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("kind", ["chat", "completions", "reward"])
+def test_mlflow_registers_and_runs_the_model(
+    kind: str, tiny_model_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    import mlflow
+    from transformers import pipeline
+
+    run = tmp_path / "run"
+    base = set_default_sampling(shutil.copytree(tiny_model_dir, tmp_path / "base"))
+    settings = configure_dpo(base, run) | {"objective.name": "reward"} if kind == "reward" else configure_sft(base, run)
+    if kind == "completions":
+        (base / "chat_template.jinja").unlink()
+        write_rows(Path(settings["data.train"]), [{"text": f"hello world {number}"} for number in range(12)])
+    train(settings, ["metrics.report_to=[mlflow]", "metrics.log_model=true"])
+
+    monkeypatch.setenv("MLFLOW_TRACKING_URI", f"sqlite:///{run}/mlflow.db")
+    [step] = run.glob("mlflow-artifacts/*/artifacts/model/*")
+    mlflow.register_model(f"runs:/{recorded(run, 'mlflow')['run_id']}/model/{step.name}", "mine")
+    model = mlflow.pyfunc.load_model("models:/mine/1")
+    assert model.metadata.signature
+    if kind == "reward":
+        [expected] = pipeline("text-classification", str(run / "export"))("hello")
+        assert model.predict(["hello"])["score"][0] == pytest.approx(expected["score"])
+    elif kind == "chat":
+        [reply] = model.predict({"messages": [{"role": "user", "content": "hello"}], "max_tokens": 5})
+        assert reply["choices"][0]["message"]["content"] == raylm.chat(run, "hello", max_tokens=5).strip()
+    else:
+        [reply] = model.predict({"prompt": "hello", "max_tokens": 5})
+        [expected] = pipeline("text-generation", str(run / "export"))("hello", max_new_tokens=5)
+        assert reply["choices"][0]["text"] == expected["generated_text"].removeprefix("hello").strip()
 
 
 @pytest.mark.integration
