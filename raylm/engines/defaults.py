@@ -13,6 +13,7 @@ from contextlib import ExitStack
 from typing import Any
 
 from raylm.config.engine import count_engine_gpus, spans_nodes
+from raylm.engines.fp32_support import has_latent_attention
 from raylm.engines.versions import has_vllm_0_36
 from raylm.errors import ClusterError
 from raylm.models.files.download import fetch_model
@@ -65,7 +66,7 @@ def prepare_engine(folder: str, arguments: Mapping[str, Any], *, use_gpu: bool) 
             # With full CUDA graphs, vLLM refuses to start unless it has room for the states of `max_num_seqs`
             # sequences, which is 256 or more by default: 12 GiB for Qwen3.5-27B (vllm-project/vllm#34094).
             defaults["compilation_config"] = {"cudagraph_mode": "PIECEWISE"}
-    elif not _has_latent_attention(folder, arguments.get("revision")):
+    elif not has_latent_attention(read_config_json(folder, arguments.get("revision"))):
         defaults["block_size"] = CPU_BLOCK_SIZE
     changes = {name: value for name, value in defaults.items() if arguments.get(name) is None}
     if arguments.get("trust_remote_code"):
@@ -151,9 +152,3 @@ def _has_recurrent_state(folder: str, revision: str | None) -> bool:
     """Returns whether a model has Mamba or linear-attention layers. They all have a setting for their convolution."""
     config = read_config_json(folder, revision)
     return any("conv" in key.split("_") for key in config.get("text_config") or config)
-
-
-def _has_latent_attention(folder: str, revision: str | None) -> bool:
-    """Returns whether a model has DeepSeek's kind of attention, whose CPU kernels may dictate the block size."""
-    config = read_config_json(folder, revision)
-    return any(key in ("kv_lora_rank", "q_lora_rank") for key in config.get("text_config") or config)

@@ -5,6 +5,8 @@ fine-tuning update, for which its export got a wider dtype (exporting/read_back.
 
 Without a record, a model that's stored in bf16 is trusted to run in it. On a GPU, one that's stored in fp16 keeps that,
 which costs nothing. On a CPU, the alternative is fp32, so the model is measured first.
+
+vLLM can't run every model in fp32: see fp32_support.py.
 """
 
 import logging
@@ -84,12 +86,6 @@ def describe_model_type(config_json: Mapping[str, Any]) -> "PreTrainedConfig":
     hf_config = PreTrainedConfig()
     hf_config.model_type = (config_json.get("text_config") or {}).get("model_type") or config_json.get("model_type", "")
     return hf_config
-
-
-def has_4bit_weights(config_json: Mapping[str, Any]) -> bool:
-    """Returns whether a model's files have 4-bit integers, which vLLM can't run in float32."""
-    quantization = config_json.get("quantization_config") or {}
-    return quantization.get("format") == "pack-quantized" or quantization.get("quant_method") in ("awq", "gptq")
 
 
 def warn_if_harmful(model: str, dtype: str, *, revision: str | None = None) -> None:

@@ -14,9 +14,9 @@ from raylm.config.engine import DTYPES
 from raylm.config.inference import InferenceConfig
 from raylm.config.shared import ModelConfig, RopeConfig
 from raylm.engines.defaults import prepare_engine
-from raylm.engines.footprint import BITSANDBYTES
+from raylm.engines.fp32_support import FP32_NAMES, check_fp32_support, has_4bit_weights
 from raylm.engines.installation import explain_missing_vllm
-from raylm.engines.precision import choose_inference_precision, has_4bit_weights
+from raylm.engines.precision import choose_inference_precision
 from raylm.engines.tokenizer import make_tokenizer_options
 from raylm.engines.tool_parsers import find_tokenizer_folder
 from raylm.engines.vllm_errors import find_start_error
@@ -80,6 +80,7 @@ def choose_engine_dtype(
     adapter: str | None = None,
     may_measure: bool = True,
     unfit: Collection[str] = (),
+    for_rollouts: bool = False,
 ) -> str:
     """Returns vLLM's `dtype` by the rule of `choose_inference_precision`, which describes the other arguments.
 
@@ -88,23 +89,28 @@ def choose_engine_dtype(
     Args:
         model: Its folder or Hub ID.
         options: The engine's arguments under vLLM's names.
+        for_rollouts: Whether the engine gets the trainer's weights, which are never quantized.
 
     Raises:
-        ConfigError: For 4-bit weights in float32. The engine would start, and die at the first request.
+        ConfigError: It's float32, and vLLM can't run the model in that.
     """
     revision = options.get("revision")
-    is_4bit = has_4bit_weights(read_config_json(model, revision)) or options.get("quantization") == BITSANDBYTES
-    if is_4bit and dtype == "float32":
-        raise ConfigError("dtype", "vLLM cannot run 4-bit weights in float32.", "Use dtype=auto.")
-    if dtype != "auto":
-        return dtype
-    config = InferenceConfig.model_construct(model=model, revision=revision, adapter=adapter)
-    precision = choose_inference_precision(
-        [config], on_gpu=on_gpu, has_bf16=has_bf16, may_measure=may_measure, unfit=unfit
-    )
-    if precision == "bf16" or (precision == "fp32" and is_4bit):
-        return "auto" if on_gpu else "bfloat16"
-    return DTYPES[precision]
+    config_json = read_config_json(model, revision)
+    if for_rollouts:
+        config_json = config_json | {"quantization_config": None}
+    is_auto = dtype == "auto"
+    if is_auto:
+        config = InferenceConfig.model_construct(model=model, revision=revision, adapter=adapter)
+        precision = choose_inference_precision(
+            [config], on_gpu=on_gpu, has_bf16=has_bf16, may_measure=may_measure, unfit=unfit
+        )
+        if precision == "bf16" or (precision == "fp32" and has_4bit_weights(config_json, options)):
+            return "auto" if on_gpu else "bfloat16"
+        dtype = DTYPES[precision]
+    if dtype in FP32_NAMES:
+        setting = "rollout.engine.dtype" if for_rollouts else "dtype"
+        check_fp32_support(config_json, options, on_gpu=on_gpu, is_auto=is_auto, setting=setting)
+    return dtype
 
 
 def has_engine_bf16(*, on_gpu: bool) -> bool:

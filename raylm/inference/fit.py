@@ -14,8 +14,9 @@ from raylm.cluster.hardware import Hardware
 from raylm.config.engine import DTYPES, count_engine_gpus
 from raylm.config.inference import InferenceConfig
 from raylm.engines.defaults import CUDA_BYTES
+from raylm.engines.fp32_support import check_fp32_support, find_fp32_obstacle, has_4bit_weights
 from raylm.engines.installation import explain_missing_vllm
-from raylm.engines.precision import choose_inference_precision, has_4bit_weights
+from raylm.engines.precision import choose_inference_precision
 from raylm.engines.tensor_parallel import has_own_layout, plan_split
 from raylm.errors import ModelError
 from raylm.models.files.export_record import find_record
@@ -30,6 +31,7 @@ _WEIGHT_SHARE = 0.85
 """Weights that take more of the memory leave little for prompts, so they're only used if nothing else fits."""
 _NF4_BYTES = 4.25 / 8
 """Per weight, including its share of the scales."""
+_USE_TRANSFORMERS = "To keep float32, set backend=transformers, and remove any settings that need vLLM."
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,10 +108,34 @@ def fit_models(
 def fit_to_vllm(
     configs: Sequence[InferenceConfig], hardware: Hardware, *, may_change_dtype: bool
 ) -> list[InferenceConfig]:
-    """Returns the result of `fit_models` with a dtype that vLLM supports, and enough GPUs for its KV cache."""
-    if may_change_dtype and configs[-1].dtype == "float32" and any(map(has_4bit_weights, map(_read_config, configs))):
+    """Returns the result of `fit_models` with a dtype that vLLM supports, and enough GPUs for its KV cache.
+
+    Raises:
+        ConfigError: The models are to run in float32, and vLLM can't do that.
+    """
+    if may_change_dtype and configs[-1].dtype == "float32" and _has_4bit_model(configs):
         configs = [config.replace({"dtype": _get_16bit_dtype(hardware)}) for config in configs]
+    for config in configs:
+        if config.dtype == "float32":
+            check_fp32_support(
+                _read_config(config),
+                _get_engine_options(config),
+                on_gpu=bool(config.use_gpu),
+                is_auto=may_change_dtype,
+                alternative=_USE_TRANSFORMERS if _can_transformers_load(config) else "",
+            )
     return [_add_split(config, hardware) for config in configs]
+
+
+def explain_need_for_transformers(configs: Sequence[InferenceConfig]) -> str:
+    """Returns why only Transformers can run the result of `fit_models` in its precision, or an empty string."""
+    if configs[-1].dtype != "float32" or configs[-1].load_in_4bit or _has_4bit_model(configs):
+        return ""
+    for config in configs:
+        obstacle = find_fp32_obstacle(_read_config(config), _get_engine_options(config), on_gpu=bool(config.use_gpu))
+        if obstacle and all(map(_can_transformers_load, configs)):
+            return f"it needs fp32, in which vLLM can't run {obstacle}"
+    return ""
 
 
 def can_load_together(configs: Sequence[InferenceConfig], hardware: Hardware, *, uses_ray: bool) -> bool:
@@ -139,6 +165,18 @@ def explain_need_for_vllm(config_json: Mapping[str, Any], *, use_gpu: bool) -> s
 
 def _read_config(config: InferenceConfig) -> dict[str, Any]:
     return read_config_json(resolve_model_folder(config.model), config.revision)
+
+
+def _get_engine_options(config: InferenceConfig) -> dict[str, Any]:
+    return {"enable_lora": bool(config.adapter), **config.engine}
+
+
+def _has_4bit_model(configs: Sequence[InferenceConfig]) -> bool:
+    return any(has_4bit_weights(_read_config(config), config.engine) for config in configs)
+
+
+def _can_transformers_load(config: InferenceConfig) -> bool:
+    return not explain_need_for_vllm(_read_config(config), use_gpu=False)
 
 
 def _needs_vllm(config: InferenceConfig, qlora_bases: Collection[str | None]) -> bool:

@@ -5,7 +5,7 @@ from contextlib import nullcontext
 from dataclasses import dataclass, replace
 
 from raylm.cluster.connection import connect_to_ray, uses_cluster
-from raylm.cluster.hardware import find_hardware
+from raylm.cluster.hardware import Hardware, find_hardware
 from raylm.cluster.node_calls import list_other_nodes
 from raylm.cluster.nodes import find_nodes
 from raylm.cluster.placement import should_use_gpus
@@ -20,7 +20,7 @@ from raylm.engines.speculative import make_draft_path_absolute
 from raylm.errors import ConfigError, ModelError
 from raylm.inference.backends.server_backend import select_body_options
 from raylm.inference.checks import check_engine, check_vllm_support
-from raylm.inference.fit import explain_need_for_vllm, fit_models, fit_to_vllm
+from raylm.inference.fit import explain_need_for_transformers, explain_need_for_vllm, fit_models, fit_to_vllm
 from raylm.models.files.download import parse_model_path
 from raylm.models.files.export_record import ExportRecord, find_record
 from raylm.models.files.folder import locate_model, read_config_json, resolve_model_folder
@@ -166,11 +166,7 @@ def _plan_local_models(located: Sequence[EnginePlan], load: GenerationLoad) -> l
         hardware = find_hardware(last.placement, use_gpu=use_gpu)
         is_here = not (is_on_cluster and (hardware.can_grow or list_other_nodes()))
     placed = [plan.config.replace({"use_gpu": use_gpu}) for plan in located]
-    can_split = load.num_requests > 0 and not load.is_scored
-    fitted = fit_models(models, placed, hardware, is_here=is_here, can_split=can_split)
-    backend, reason = _choose_backend(fitted, load, is_here=is_here) if load.num_requests else ("transformers", "")
-    if backend == "vllm":
-        fitted = fit_to_vllm(fitted, hardware, may_change_dtype=last.dtype == "auto")
+    fitted, backend, reason = _fit_to_backend(models, placed, hardware, load, is_here=is_here)
     may_skip_queue = is_here and load.is_interactive and backend == "transformers"
     uses_ray = (is_on_cluster and not may_skip_queue) or needs_actors(last) or spans_nodes(last.engine)
     plans = []
@@ -182,6 +178,31 @@ def _plan_local_models(located: Sequence[EnginePlan], load: GenerationLoad) -> l
         check_engine(planned, generates=load.num_requests > 0, is_here=is_here)
         plans.append(EnginePlan(model, planned, uses_ray, reason))
     return plans
+
+
+def _fit_to_backend(
+    models: Sequence[ResolvedModel],
+    configs: Sequence[InferenceConfig],
+    hardware: Hardware,
+    load: GenerationLoad,
+    *,
+    is_here: bool,
+) -> tuple[list[InferenceConfig], str, str]:
+    """Returns the models' fitted settings, their backend, and the reason for it."""
+    can_split = load.num_requests > 0 and not load.is_scored
+    fitted = fit_models(models, configs, hardware, is_here=is_here, can_split=can_split)
+    if not load.num_requests:
+        return fitted, "transformers", ""
+    last = configs[-1]
+    is_free = last.dtype == last.backend == "auto" and not _find_vllm_setting(configs, load)
+    if is_free and explain_need_for_transformers(fitted):
+        fitted = fit_models(models, configs, hardware, is_here=is_here, can_split=False)  # only vLLM splits a model
+        if reason := explain_need_for_transformers(fitted):
+            return fitted, "transformers", reason
+    backend, reason = _choose_backend(fitted, load, is_here=is_here)
+    if backend == "vllm":
+        fitted = fit_to_vllm(fitted, hardware, may_change_dtype=last.dtype == "auto")
+    return fitted, backend, reason
 
 
 def _read_full_footprint(config: InferenceConfig) -> ModelFootprint | None:
@@ -232,11 +253,16 @@ def locate_engine(config: InferenceConfig) -> EnginePlan:
     return EnginePlan(model, find_record(config.adapter).configure_base(config) if config.adapter else config)
 
 
-def _choose_backend(configs: Sequence[InferenceConfig], load: GenerationLoad, *, is_here: bool) -> tuple[str, str]:
-    """Returns the backend for all models, and why. Raises ConfigError if it couldn't apply a setting."""
+def _find_vllm_setting(configs: Sequence[InferenceConfig], load: GenerationLoad) -> str:
+    """Returns a setting that Transformers doesn't support, or an empty string."""
     settings = [f"engine.{key}" for config in configs for key in config.engine]
     settings += ["speculation" for config in configs if config.speculation]
-    vllm_setting = load.vllm_setting or next(iter(settings), "")
+    return load.vllm_setting or next(iter(settings), "")
+
+
+def _choose_backend(configs: Sequence[InferenceConfig], load: GenerationLoad, *, is_here: bool) -> tuple[str, str]:
+    """Returns the backend for all models, and why. Raises ConfigError if it couldn't apply a setting."""
+    vllm_setting = _find_vllm_setting(configs, load)
     chosen = configs[-1].backend
     if any(config.load_in_4bit for config in configs):
         if vllm_setting or chosen == "vllm":

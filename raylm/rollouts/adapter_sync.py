@@ -17,9 +17,11 @@ from pydantic import JsonValue
 
 from raylm.config.train import TrainConfig
 from raylm.engines.engine_hooks import Generate, wrap_generate
+from raylm.engines.fp32_support import find_fp32_obstacle
 from raylm.engines.lora_support import check_vllm_lora_support
 from raylm.engines.vllm_engine import make_lora_request
 from raylm.errors import ModelError
+from raylm.models.files.folder import read_config_json
 from raylm.models.lora import files
 
 if TYPE_CHECKING:
@@ -68,12 +70,10 @@ def find_servable_adapter(config: TrainConfig, folder: str, *, use_gpu: bool) ->
         adapter_config, shapes = _describe_adapter(config)
         return ServableAdapter(adapter_config, files.check_servable(adapter_config, shapes, "adapter", linear=linear))
     except ModelError as error:
-        logger.warning(
-            "%s: %s It's merged into 16-bit weights instead, so early rollouts lag behind training. To avoid that, set "
-            "rollout.engine.dtype=float32.",
-            error.where,
-            error.problem,
-        )
+        message = "%s: %s It's merged into 16-bit weights instead, so early rollouts lag behind training."
+        if not find_fp32_obstacle(read_config_json(folder), config.rollout.engine, on_gpu=use_gpu):
+            message += " To avoid that, set rollout.engine.dtype=float32."
+        logger.warning(message, error.where, error.problem)
         return None
 
 

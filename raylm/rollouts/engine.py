@@ -24,6 +24,7 @@ from raylm.data.formats.reasoning import CompletionReader
 from raylm.data.templates.resolve import collect_end_token_ids, find_reasoning_markers
 from raylm.engines.defaults import ROLLOUT_GPU_SHARE, fit_gpu_share
 from raylm.engines.footprint import read_footprint
+from raylm.engines.fp32_support import FP32_NAMES
 from raylm.engines.vllm_engine import (
     check_vllm,
     choose_engine_dtype,
@@ -327,14 +328,15 @@ class RolloutEngine:
         dtype = choose_engine_dtype(
             custom.get("dtype", "auto"),
             folder,
-            {},
+            custom,
             on_gpu=use_gpu,
             has_bf16=has_engine_bf16(on_gpu=use_gpu),
             may_measure=False,  # the workers have
             unfit=self._unfit_precisions,
+            for_rollouts=True,
         )
         adapter = None
-        if config.method.adapter and dtype not in ("float32", "float") and custom.get("enable_lora", True):
+        if config.method.adapter and dtype not in FP32_NAMES and custom.get("enable_lora", True):
             adapter = find_servable_adapter(config, folder, use_gpu=use_gpu)
         options = self._choose_options(adapter) | custom | {"dtype": dtype}
         if not use_gpu:  # for the process that vLLM starts on this node

@@ -123,15 +123,7 @@ def build_vllm_argv(
     """
     names = [get_served_name(args), *args.aliases]
     files = fetch_model(folder, args.engine.get("revision"), weights=False)
-    dtype = choose_engine_dtype(
-        args.dtype,
-        folder,
-        args.engine,
-        on_gpu=not on_cpu,
-        has_bf16=native_bf16,
-        adapter=args.adapter,
-        may_measure=may_measure,
-    )
+    dtype = choose_replica_dtype(args, folder, on_gpu=not on_cpu, has_bf16=native_bf16, may_measure=may_measure)
     settings: dict[str, Any] = {"model": folder, "served_model_name": names, "dtype": dtype}
     if args.max_model_len is not None:
         settings["max_model_len"] = args.max_model_len
@@ -146,6 +138,14 @@ def build_vllm_argv(
     settings |= make_thinking_options(args, tokenizer or folder)
     settings["allowed_media_domains"] = settings.get("allowed_media_domains") or [NO_DOMAIN]
     return [word for key, value in settings.items() for word in _format_argument(key, value)]
+
+
+def choose_replica_dtype(args: ModelArgs, folder: str, *, on_gpu: bool, has_bf16: bool, may_measure: bool) -> str:
+    """Returns `choose_engine_dtype` for a replica, with its adapters."""
+    options = {"enable_lora": bool(args.adapter or args.adapters), **args.engine}
+    return choose_engine_dtype(
+        args.dtype, folder, options, on_gpu=on_gpu, has_bf16=has_bf16, adapter=args.adapter, may_measure=may_measure
+    )
 
 
 def _format_argument(key: str, value: JsonValue | tuple[JsonValue, ...]) -> list[str]:

@@ -29,7 +29,7 @@ from raylm.engines.precision import warn_if_harmful
 from raylm.engines.speculative import check_speculation_conflicts, make_draft_path_absolute, make_speculative_config
 from raylm.engines.tensor_parallel import Split, has_own_layout, plan_split
 from raylm.engines.tool_parsers import find_tokenizer_folder
-from raylm.engines.vllm_engine import add_hf_overrides, check_hub_weights, choose_engine_dtype, load_rope_overrides
+from raylm.engines.vllm_engine import add_hf_overrides, check_hub_weights, load_rope_overrides
 from raylm.errors import ConfigError, RaylmError, ServingError
 from raylm.models.files.download import fetch_model
 from raylm.models.files.export_record import find_record
@@ -51,6 +51,7 @@ from raylm.serving.engine_args import (
     RESERVED,
     add_adapter_settings,
     build_vllm_argv,
+    choose_replica_dtype,
     get_served_name,
     resolve_template,
 )
@@ -351,7 +352,7 @@ def _plan_model(
         check_4bit_support(entry)
     check_quantization(entry.model, files, use_gpu=num_gpus > 0)
     warn_if_harmful(folder, entry.dtype, revision=revision)
-    if entry.dtype != "auto":  # just validates; choosing would import PyTorch
+    if entry.dtype != "auto" or num_gpus:  # just validates; on a CPU, `auto` depends on the replica's node
         _predict_dtype(args, on_gpu=num_gpus > 0, has_bf16=True)
     if num_gpus == 0 and (entry.adapter or entry.adapters):
         check_cpu_lora_support(folder, revision)
@@ -375,9 +376,7 @@ def _plan_model(
 def _predict_dtype(args: ModelArgs, *, on_gpu: bool, has_bf16: bool) -> str:
     """Returns a replica's dtype on such a device, without reading the weights. Each replica chooses for itself."""
     folder = resolve_model_folder(args.model)
-    return choose_engine_dtype(
-        args.dtype, folder, args.engine, on_gpu=on_gpu, has_bf16=has_bf16, adapter=args.adapter, may_measure=False
-    )
+    return choose_replica_dtype(args, folder, on_gpu=on_gpu, has_bf16=has_bf16, may_measure=False)
 
 
 def _split_replica(

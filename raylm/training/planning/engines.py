@@ -1,5 +1,6 @@
 """Estimates the VRAM of the vLLM engines that generate a run's rollouts, and how much they add on a worker's GPU."""
 
+from collections import Counter
 from dataclasses import dataclass
 
 from raylm.config.engine import count_engine_gpus
@@ -14,6 +15,11 @@ from raylm.training.planning.hardware import Machines
 from raylm.training.planning.memory import Memory
 from raylm.utils.formatting import format_gib
 
+_FUSED = {"k_proj": "q_proj", "v_proj": "q_proj", "up_proj": "gate_proj"}
+"""Layers that vLLM keeps in one tensor with another layer."""
+_SHARED_SEGMENT_SIZES = range(2**20, 10 * 2**20)
+"""PyTorch packs tensors with this many bytes into segments of 20 MiB."""
+
 
 @dataclass(frozen=True, slots=True)
 class EngineMemory:
@@ -23,7 +29,7 @@ class EngineMemory:
         required: The weights, and the KV cache for one sequence of `data.max_seq_len`.
         peak: `required`, plus activations and CUDA's overhead.
         limit: What vLLM takes while it's awake. It fills any spare room with more KV cache.
-        host: The weights that it moves to host memory while the worker trains. 0 if it never sleeps.
+        host: The pinned host memory that holds its weights while the worker trains. 0 if it never sleeps.
         is_shared: Whether it runs on a worker's GPU.
     """
 
@@ -53,7 +59,9 @@ def estimate_engine_memory(config: TrainConfig, module: LossModule, machines: Ma
         return EngineMemory()
     folder = resolve_model_folder(config.model.path, needs_weights=False)
     setting = config.rollout.engine.get("dtype", "auto")
-    dtype = choose_engine_dtype(setting, folder, {"revision": config.model.revision}, on_gpu=True, has_bf16=True)
+    options = {**config.rollout.engine, "revision": config.model.revision}
+    has_bf16 = machines.gpu is None or machines.gpu.capability >= (8, 0)
+    dtype = choose_engine_dtype(setting, folder, options, on_gpu=True, has_bf16=has_bf16, for_rollouts=True)
     arguments = {**config.rollout.engine, "dtype": dtype, "max_model_len": config.max_seq_len}
     unquantized = module.model.config.to_dict() | {"dtype": "bfloat16", "quantization_config": {}}
     model = estimate_footprint(unquantized, 2 * sum(weight.numel() for weight in module.parameters()), arguments)
@@ -64,5 +72,15 @@ def estimate_engine_memory(config: TrainConfig, module: LossModule, machines: Ma
     if needs.kv_cache_memory_bytes:  # vLLM then ignores its share
         limit = min(peak, machines.engine_gpu_bytes)
     is_shared = machines.engine_gpu_share < 1
-    host = model.weight_bytes if is_shared and not config.rollout.max_staleness else 0
+    host = _estimate_pinned_bytes(module, model.weight_bytes) if is_shared and not config.rollout.max_staleness else 0
     return EngineMemory(required, peak, limit, host, is_shared)
+
+
+def _estimate_pinned_bytes(module: LossModule, weight_bytes: int) -> int:
+    """Returns the host memory of a sleeping engine's weights. vLLM pins a copy of each segment of VRAM, which PyTorch
+    rounds up to a power of two."""
+    elements: Counter[str] = Counter()
+    for name, weight in module.named_parameters():
+        elements[".".join(_FUSED.get(part, part) for part in name.split("."))] += weight.numel()
+    sizes = [weight_bytes * count // elements.total() for count in elements.values()]
+    return sum(size * 32 // 20 if size in _SHARED_SEGMENT_SIZES else 2 ** (size - 1).bit_length() for size in sizes)

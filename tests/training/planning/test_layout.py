@@ -30,7 +30,7 @@ from tests.support.machines import (
     plan_step_tokens,
     trace_exactly,
 )
-from tests.support.model_sizes import GIB
+from tests.support.model_sizes import GIB, describe_text
 from tests.training.planning.support import FULL, GRPO, Describe, cards, get_choice
 
 pytestmark = pytest.mark.integration
@@ -309,10 +309,16 @@ def test_every_gpu_generates_unless_the_engines_need_their_own(
     assert (estimate.memory.workers, estimate.engine.is_shared, estimate.has_room()) == (num_workers, is_shared, True)
 
 
+def test_a_sleeping_engines_tensors_are_pinned_in_powers_of_two(tmp_path: Path) -> None:
+    """Qwen2.5-7B has 14 GiB of weights. Per layer, vLLM has 31.5, 24.5, 259 and 129.5 MiB, and each table has 1,040."""
+    model = {"model_type": "qwen2", **describe_text(152064, 3584, 18944, 28, 28, 4, 128)}
+    engine = plan_online(describe_run(model, tmp_path, *GRPO), 80, 1).engine
+    assert engine.host == pytest.approx((28 * (32 + 32 + 512 + 256) + 2 * 2048) * 2**20, rel=0.01)
+
+
 def test_an_online_run_counts_its_engine_and_reference_weights(describe: Describe) -> None:
     asleep = plan_online(describe(*GRPO), 24, 1)
-    assert asleep.engine.host == pytest.approx(1.7 * GIB, rel=0.01)
-    assert asleep.engine.required - asleep.engine.host == 4 * 8 * 128 * 2 * 2 * 1024
+    assert asleep.engine.required - 4 * 8 * 128 * 2 * 2 * 1024 == pytest.approx(1.7 * GIB, rel=0.01)
     assert asleep.peak_bytes - asleep.memory.required == pytest.approx((0.45 * 24 + 1) * GIB)
     awake = plan_online(describe(*GRPO, "max_staleness=1", "kl_weight=0.1"), 24, 1)
     assert awake.peak_bytes - awake.memory.peak == pytest.approx((0.45 * 24 + 1) * GIB)
