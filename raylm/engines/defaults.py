@@ -67,7 +67,7 @@ def prepare_engine(folder: str, arguments: Mapping[str, Any], *, use_gpu: bool) 
             # sequences, which is 256 or more by default: 12 GiB for Qwen3.5-27B (vllm-project/vllm#34094).
             defaults["compilation_config"] = {"cudagraph_mode": "PIECEWISE"}
     elif not has_latent_attention(read_config_json(folder, arguments.get("revision"))):
-        defaults["block_size"] = CPU_BLOCK_SIZE
+        defaults["block_size"] = CPU_BLOCK_SIZE  # the kernels of latent attention may dictate their own
     changes = {name: value for name, value in defaults.items() if arguments.get(name) is None}
     if arguments.get("trust_remote_code"):
         changes["trust_remote_code"] = _may_need_own_code(folder, arguments)
