@@ -134,7 +134,8 @@ def _convert(options: Namespace) -> None:
         raise ConfigError(options.encoding, "is an unexpected argument.", "The only setting is encoding=NAME.")
     encoding = options.encoding.removeprefix("encoding=") if options.encoding else columns.pop("encoding", None)
     if not options.source.startswith("{"):
-        source = {"path": options.source, "format": options.format, "columns": columns}
+        mapping = {key: names or () for key, names in columns.items()}  # `system=` leaves that column out
+        source = {"path": options.source, "format": options.format, "columns": mapping}
         data_config = load_config(DataConfig, {"train": [source], "encoding": encoding})
     elif columns or options.format != "auto":
         raise ConfigError(

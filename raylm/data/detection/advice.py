@@ -10,7 +10,9 @@ from dataclasses import replace
 from itertools import groupby
 
 from raylm.config.objective import LABELED, PAIRS, PROMPTS, SUPERVISED
-from raylm.data.detection.columns import find_role_column, list_columns, suggest_columns
+from raylm.data.detection.columns import Rows, collect_values, find_role_column, list_columns
+from raylm.data.detection.lookalikes import holds_names, resembles_cells
+from raylm.data.detection.nested_columns import find_examples_column, list_suggestions
 from raylm.data.detection.resolve import (
     NEUTRAL_KEYS,
     NUM_CHECKED_ROWS,
@@ -21,14 +23,15 @@ from raylm.data.detection.resolve import (
     read_sample,
     select_sampled_files,
 )
-from raylm.data.files.readers import RENAME_FILE, TEXT_SUFFIXES, RawRow, format_position
+from raylm.data.files.readers import RENAME_FILE, SHEET_SUFFIXES, TEXT_SUFFIXES, RawRow, format_position
 from raylm.data.formats.content import is_filled, is_frequent, load_row
 from raylm.data.formats.parse import FORMATS, MayOmit, ParsedRow, detect_format, find_content
 from raylm.data.formats.parse_prompts import detect_prompt_format
 from raylm.data.formats.renaming import Columns, fold_name, get_mapped_columns, rename_columns
 from raylm.data.problems import LayoutProblem, as_utf8
 from raylm.errors import ColumnsError, DataError, join_names
-from raylm.storage.filesystem import format_path, get_suffix
+from raylm.storage.filesystem import format_path, get_scheme, get_suffix
+from raylm.storage.hub_files import HUB_SCHEME
 
 Parse = Callable[[RawRow, SourceFile], ParsedRow]
 """Parses a row as the command would. See `as_row_problem` for its errors."""
@@ -39,17 +42,18 @@ _KEYS = {
     LABELED: ("prompt", "completion", "label"),
     PROMPTS: ("prompt",),
 }
-_PLAIN_NAME = re.compile(r"(?!(?i:null)$)\w[\w .-]*")
+_PLAIN_NAME = re.compile(r"(?!(?i:null)$)\w[\w .*-]*")
 """A name that YAML reads as it's written."""
 
 
 def check_parsed_columns(
     files: Sequence[SourceFile], parse: Parse, kind: str, may_omit: MayOmit | None = None, hint: str = ""
 ) -> None:
-    """Runs `check_layout`, and then `check_content` on each sampled file."""
+    """Runs `check_layout`, and then checks which columns each sampled file uses."""
     check_layout(files, parse, kind)
     for file in select_sampled_files(files):
         check_content(file, parse, kind, may_omit, hint)
+        _check_system_column(file, parse)
 
 
 def check_layout(files: Sequence[SourceFile], parse: Parse, kind: str) -> None:
@@ -62,11 +66,14 @@ def check_layout(files: Sequence[SourceFile], parse: Parse, kind: str) -> None:
             where = format_position(file.path, raw.index, raw.line)
             if get_suffix(file.path) in TEXT_SUFFIXES:
                 raise DataError(where, problem, f"This file is read as plain text. {RENAME_FILE}")
-            if file.is_guessed(raw.format) and is_headerless(file, load_objects(read_sample(file))):
+            rows = load_objects(read_sample(file))
+            if file.is_guessed(raw.format) and _may_lack_header(file, rows):
                 problem = f"the first row looks like data, not column names. Add a header: {','.join(_KEYS[kind])}."
                 mapping = _format_mapping(dict.fromkeys(_KEYS[kind], "NAME"), file.column_syntax)
                 remedy = f"If it already is the header, set {mapping}."
                 raise ColumnsError(format_path(file.path), problem, remedy)
+            if name := find_examples_column(rows, file.columns):
+                raise _explain_examples(where, name, file)
             raise _advise(where, problem, file, parse, kind)
 
 
@@ -93,13 +100,19 @@ def check_content(file: SourceFile, parse: Parse, kind: str, may_omit: MayOmit |
     """
     with_value = Counter[str]()
     with_content = defaultdict[str, list[RawRow]](list)
+    with_passage = set[str]()
+    unchecked = replace(file, checked_columns=None)
     for raw in read_sample(file, NUM_CHECKED_ROWS) if file.checked_columns else ():
-        if raw.text and (row := _try_parse(parse, raw, file)) and row.ignored_columns:
+        if raw.text and (row := _try_parse(parse, raw, unchecked)) and row.ignored_columns:
             instance = load_row(raw.text, plain=file.options.plain)
             with_value.update(name for name in row.ignored_columns if is_filled(name, instance.get(name)))
             for name in find_content(row, instance, may_omit):
                 with_content[name].append(raw)
-    unused = [name for name, rows in with_content.items() if is_frequent(len(rows), with_value[name])]
+                if file.has_passage(name, instance.get(name)):
+                    with_passage.add(name)
+    unused = [
+        name for name, rows in with_content.items() if name in with_passage or is_frequent(len(rows), with_value[name])
+    ]
     if not unused:
         return
     first = with_content[unused[0]][0]
@@ -117,6 +130,38 @@ def check_content(file: SourceFile, parse: Parse, kind: str, may_omit: MayOmit |
     error = _advise(format_position(file.path, first.index, first.line), problem, file, parse, kind, unused)
     error.replace_remedy(f"{error.remedy} To ignore that content, set `{explicit}` for this dataset. {hint}".rstrip())
     raise error
+
+
+def _check_system_column(file: SourceFile, parse: Parse) -> None:
+    """Raises ColumnsError if a column is only taken for the system prompt because of its name."""
+    if not file.checked_columns or get_scheme(file.path) == HUB_SCHEME:
+        return
+    name = next((name for name, key in file.aliases.items() if key == "system"), "system")
+    sample = read_sample(file)
+    values = collect_values(name, load_objects(sample))
+    if not holds_names(values):
+        return
+    rows = filter(None, (_try_parse(parse, raw, file) for raw in sample))
+    if any(name in row.ignored_columns for row in rows):  # as next to plain text
+        return
+    examples = join_names([repr(value) for value in dict.fromkeys(values)][:3])
+    problem = f"the column {name} would be the system prompt, but it has names rather than instructions: {examples}."
+    leave_out = _format_mapping({"system": ()}, file.column_syntax)
+    use = _format_mapping({"system": (name,)}, file.column_syntax)  # in a list, rows may lack the column
+    raise ColumnsError(format_path(file.path), problem, f"To leave it out, set {leave_out}. To use it, set {use}.")
+
+
+def _explain_examples(where: str, name: str, file: SourceFile) -> DataError:
+    alternative = "If the whole list is the answer, map it as the response in `columns`."
+    if name in file.columns.values():
+        alternative = f"To join them into one prompt instead, map {name}.* in place of {name}."
+    problem = f"has a list in the column {name}, but a row must be a single example."
+    return DataError(where, problem, f"Write one row for each of its items. {alternative}")
+
+
+def _may_lack_header(file: SourceFile, rows: Rows) -> bool:
+    """A word list's first row could be a header too, so that only counts once its names have matched no format."""
+    return is_headerless(file, rows) or (get_suffix(file.path) in SHEET_SUFFIXES and resembles_cells(rows))
 
 
 def _find_unplaced_row(files: Sequence[SourceFile], parse: Parse) -> tuple[SourceFile, RawRow, str] | None:
@@ -149,13 +194,14 @@ def _advise(
     rows = load_objects(sample)
     neutral = {key: names for key, names in file.columns.items() if key in NEUTRAL_KEYS}
     keys = _KEYS[kind] if file.format == "auto" else FORMATS[file.format].keys
-    columns = suggest_columns(rows, keys, content=unused, taken=get_mapped_columns(neutral))
-    mapped = replace(file, columns={**neutral, **columns}, aliases={})
     instead = " instead" if file.columns != neutral else ""
-    if columns and any(_try_parse(parse, raw, mapped) for raw in sample):
-        error = ColumnsError(where, problem, f"Try {_format_mapping(columns, file.column_syntax)}{instead}.")
-        error.columns = columns
-        return error
+    for columns in list_suggestions(rows, keys, content=unused, taken=get_mapped_columns(neutral)):
+        mapped = replace(file, columns={**neutral, **columns}, aliases={}, checked_columns=None)
+        num_usable = sum(_try_parse(parse, raw, mapped) is not None for raw in sample)
+        if 2 * num_usable > len(rows):
+            error = ColumnsError(where, problem, f"Try {_format_mapping(columns, file.column_syntax)}{instead}.")
+            error.columns = columns
+            return error
     mapping = _format_mapping(dict.fromkeys(keys, "NAME"), file.column_syntax)
     names = join_names(map(repr, list_columns(rows)))
     return ColumnsError(where, problem, f"Set {mapping}{instead}, choosing from {names}. NAME,NAME joins several.")
@@ -168,7 +214,7 @@ def _format_mapping(columns: Columns, syntax: str) -> str:
     for key, value in columns.items():
         names = [value] if isinstance(value, str) else value
         joined = ",".join(names)
-        is_plain = all(map(_PLAIN_NAME.fullmatch, names)) and value != (joined,)
+        is_plain = bool(names) and all(map(_PLAIN_NAME.fullmatch, names)) and value != (joined,)
         pairs.append(shlex.quote(f"{key}={joined}"))
         overrides.append(shlex.quote(f"columns.{key}={joined if is_plain else json.dumps(value, ensure_ascii=False)}"))
     mapping = json.dumps(columns, ensure_ascii=False)

@@ -46,7 +46,10 @@ from raylm.data.formats.renaming import (
 from raylm.data.problems import LayoutProblem, RowProblem
 
 Rows = Sequence[Mapping[str, Any]]
-FORMAT_KEYS = {"history", "functions", "margin", *PROMPT_COLUMN_KEYS}.union(*(spec.keys for spec in FORMATS.values()))
+FORMAT_KEYS = {"history", "functions", "margin", *PROMPT_COLUMN_KEYS}.union(
+    *(spec.keys for spec in FORMATS.values() if not spec.fits)
+)
+"""The names that give a column its role, whatever its values are."""
 _PHRASE = re.compile(r" (a|an|this|my|me|is|are) |^\S+ (the|you|I) |^(I|My) \S+ ")
 """Shows that a few words without punctuation, such as `Write a poem`, aren't a name."""
 _LABEL_LISTS = ("tags", "keywords", "categories", "names")
@@ -60,7 +63,7 @@ def match_spelling(rows: Rows, columns: Columns) -> Aliases:
     """Returns aliases for the columns that are a format's keys but for case and spaces, unless `columns` maps them."""
     if columns.keys() & PROMPT_SOURCE_KEYS and any(columns.keys() >= set(spec.keys) for spec in FORMATS.values()):
         return {}  # the user's mapping is complete
-    taken = FORMAT_KEYS | get_mapped_columns(columns) | columns.keys()
+    taken = FORMAT_KEYS | get_mapped_columns(columns, set(list_columns(rows))) | columns.keys()
     aliases = {
         name: fold_name(name) for row in rows for name in row if name not in taken and fold_name(name) in FORMAT_KEYS
     }
@@ -88,7 +91,8 @@ def guess_roles(rows: Rows) -> Aliases:
 def guess_response(rows: Rows, columns: Columns) -> Aliases:
     """Returns an alias for the response to a mapped prompt, if exactly one other column is named like a completion."""
     values = _find_longest_values(rows)
-    names = [name for name in values.keys() - get_mapped_columns(columns) if _read_role(name) in COMPLETION_PARTS]
+    unmapped = values.keys() - get_mapped_columns(columns, values)
+    names = [name for name in unmapped if _read_role(name) in COMPLETION_PARTS]
     if len(names) != 1 or fold_name(names[0]) in ("response", "completion") or _read_role(names[0]) != COMPLETION:
         return {}
     return {name: "response" for name in names if _can_be_turn(name, values[name])}
@@ -218,7 +222,7 @@ def _is_turn(prompt: str, response: str, rows: Rows, *, is_in_order: bool) -> bo
         return False
     if any(read_name(name).is_metadata and not _has_content(name, rows) for name in (prompt, response)):
         return False
-    if not isinstance(values[prompt], str) or _has_alternatives(response, values[response]):
+    if not isinstance(values[prompt], str) or has_alternatives(response, values[response]):
         return False
     names_prompt = _read_role(prompt) in (PROMPT, CONTEXT)
     if _read_role(response) in (COMPLETION, REASONING):
@@ -293,7 +297,7 @@ def _is_words(value: JsonValue) -> bool:
     return 2 * sum(map(str.isalpha, value)) >= len("".join(value.split())) and "://" not in value[:8]
 
 
-def _has_alternatives(name: str, value: JsonValue) -> bool:
+def has_alternatives(name: str, value: JsonValue) -> bool:
     """Whether a column lists several completions, which must not be trained as one text."""
     is_plural = read_name(name).stem[-1] in ("answers", "responses", "outputs", "completions", "solutions")
     return is_plural and isinstance(parse_container(value), list | dict)

@@ -7,6 +7,7 @@ from raylm.config.data import SourceConfig
 from raylm.data.detection.columns import list_columns
 from raylm.data.detection.resolve import NEUTRAL_KEYS, SourceFile, load_objects, read_sample
 from raylm.data.files.readers import LINES
+from raylm.data.formats.nested_values import has_column
 from raylm.data.formats.parse import FORMATS
 from raylm.data.formats.parse_prompts import OPTIONAL_KEYS
 from raylm.data.formats.renaming import (
@@ -16,6 +17,7 @@ from raylm.data.formats.renaming import (
     fold_name,
     get_ignored_columns,
     get_mapped_columns,
+    get_mapped_names,
     respell_columns,
 )
 from raylm.models.files.export_record import DatasetLayout, ExportRecord
@@ -39,7 +41,7 @@ def has_own_prompt(source: SourceConfig) -> bool:
 
 def apply_complete_layout(source: SourceConfig, file: SourceFile, record: ExportRecord) -> SourceConfig:
     """Gives a dataset a recorded layout, if its first `file` has all of that layout's columns."""
-    names = _read_column_names(file)
+    names = _read_column_names(file, record)
     if names >= _GENERATED_COLUMNS:
         return source
     return _apply_best_layout(source, [layout for layout in record.layouts if _fits_fully(layout, names)], record)
@@ -53,7 +55,7 @@ def apply_closest_layout(
     Args:
         as_prompts: The command only generates from the rows.
     """
-    names = _read_column_names(file)
+    names = _read_column_names(file, record)
     if names >= _GENERATED_COLUMNS:
         return source
     trained = list(record.layouts)
@@ -73,11 +75,15 @@ def apply_closest_layout(
 def _fits_fully(layout: DatasetLayout, names: set[str]) -> bool:
     if layout.format == LINES:
         return not names
-    return _fit_layout(layout, names) is layout and get_mapped_columns(respell_columns(layout.columns, names)) <= names
+    return _fit_layout(layout, names) is layout and get_mapped_names(respell_columns(layout.columns, names)) <= names
 
 
-def _read_column_names(file: SourceFile) -> set[str]:
-    return set(list_columns(load_objects(read_sample(file))))
+def _read_column_names(file: SourceFile, record: ExportRecord) -> set[str]:
+    """Returns a file's columns, and the recorded paths that lead to a value in them."""
+    rows = load_objects(read_sample(file))
+    names = set(list_columns(rows))
+    recorded = {name for layout in record.layouts for name in get_mapped_names(respell_columns(layout.columns, names))}
+    return names | {name for name in recorded - names if any(has_column(row, name) for row in rows)}
 
 
 def _apply_best_layout(source: SourceConfig, layouts: list[DatasetLayout], record: ExportRecord) -> SourceConfig:
@@ -96,7 +102,7 @@ def _fit_layout(trained: DatasetLayout, names: Collection[str]) -> DatasetLayout
     """Returns a training dataset's layout for a file with these columns, or None. The file may lack the answers."""
     keys = FORMATS[trained.format].keys if trained.format in FORMATS else ()
     needed = respell_columns({**{key: key for key in keys}, **trained.columns}, names)
-    missing = {key for key in needed if needed[key] and get_mapped_columns({key: needed[key]}).isdisjoint(names)}
+    missing = {key for key in needed if needed[key] and get_mapped_names({key: needed[key]}).isdisjoint(names)}
     if not missing:
         return trained
     columns = {key: name for key, name in trained.columns.items() if key not in missing}

@@ -30,6 +30,7 @@ from raylm.data.detection.image_columns import (
     is_named_like_images,
     select_nearest_images,
 )
+from raylm.data.detection.lookalikes import is_passage
 from raylm.data.files.listing import IMAGE_SUFFIX, check_readable, fingerprint_file
 from raylm.data.files.readers import LINES, READERS, SHEET_SUFFIXES, TEXT_SUFFIXES, RawRow, ReadOptions, read_rows
 from raylm.data.files.selection import select_files
@@ -43,6 +44,7 @@ from raylm.data.formats.images import (
     locate_folder,
     locate_message_images,
 )
+from raylm.data.formats.nested_values import has_column
 from raylm.data.formats.parse import MayOmit, ParsedRow, check_format, find_content
 from raylm.data.formats.renaming import (
     IMAGE_KEYS,
@@ -52,6 +54,7 @@ from raylm.data.formats.renaming import (
     fold_name,
     get_ignored_columns,
     get_mapped_columns,
+    get_mapped_names,
     name_columns,
     respell_columns,
 )
@@ -109,12 +112,23 @@ class SourceFile:
     checked_columns: frozenset[str] | None = field(default=None, compare=False)
 
     def check_late_content(self, row: ParsedRow, instance: Mapping[str, Any], may_omit: MayOmit | None = None) -> None:
-        """Raises UnusedContent if a row leaves out content in a column that the file's first rows didn't have."""
-        if self.checked_columns is None or self.checked_columns.issuperset(row.ignored_columns):
+        """Raises UnusedContent if a row leaves out a passage, or content in a column that the file's first rows didn't
+        have."""
+        if self.checked_columns is None:
             return
-        if names := [name for name in find_content(row, instance, may_omit) if name not in self.checked_columns]:
+        late = [
+            name
+            for name in row.ignored_columns
+            if name not in self.checked_columns or self.has_passage(name, instance.get(name))
+        ]
+        if late and (names := [name for name in find_content(row, instance, may_omit) if name in late]):
             remedy = "Set `columns` to the columns that you want, with or without it."
             raise UnusedContent(f"the detected format does not use the column {names[0]}, which has content.", remedy)
+
+    def has_passage(self, name: str, value: object) -> bool:
+        """Returns whether a cell is content even if the rest of its column looks like metadata. A Hub dataset can't be
+        edited, so its first rows decide."""
+        return is_passage(name, value) and get_scheme(self.path) != HUB_SCHEME
 
     def resolve_images(self, row: ParsedRow) -> ParsedRow:
         """Returns a row whose image paths lead to `image_folder`. Raises RowProblem if one isn't safe to open."""
@@ -243,9 +257,10 @@ def decide_columns(
             raise DataError(format_path(file.path), "looks like a table, not one prompt per line.", remedy)
     sample = read_sample(file)
     rows = load_objects(sample)
-    columns = respell_columns(file.columns, set(list_columns(rows)))
+    names = set(list_columns(rows))
+    columns = respell_columns(file.columns, names)
     rows = drop_columns(rows, get_ignored_columns(columns))
-    unmapped = drop_columns(rows, get_mapped_columns(columns))
+    unmapped = drop_columns(rows, get_mapped_columns(columns, names))
     images = find_image_columns(unmapped, file.image_folder or file.path)
     has_image_key = any(collect_values(key, unmapped) for key in IMAGE_KEYS)
     if accepts_images and file.may_find_images and set(images).difference(IMAGE_KEYS):
@@ -263,7 +278,7 @@ def decide_columns(
                 _report_links(nearest[0], file.path, skips_links=skips_links)
     chosen = {key: columns[key] for key in IMAGE_KEYS if key in columns}
     has_images = any(chosen.values()) if chosen else has_image_key
-    texts = drop_columns(rows, {*images, *get_mapped_columns(chosen), *IMAGE_KEYS})
+    texts = drop_columns(rows, {*images, *get_mapped_columns(chosen, names), *IMAGE_KEYS})
     spelling = match_spelling(texts if chosen else rows, columns)
     roles: Aliases = {}
     if rows and file.is_guessed(sample[0].format):
@@ -278,7 +293,7 @@ def decide_columns(
         roles = {**spelling, **guess_response(texts, columns)}
     aliases = roles or spelling
     if accepts_images and expects_images and file.may_find_images and not images:
-        suspected = find_suspected_columns(rows, {*get_mapped_columns(columns), *aliases})
+        suspected = find_suspected_columns(rows, {*get_mapped_columns(columns, names), *aliases})
         if suspected and accepts_images():
             raise _explain_suspected_column(suspected[0], rows, file.path)
     return replace(file, columns=columns, aliases=aliases)
@@ -395,6 +410,9 @@ def log_layouts(files: Sequence[SourceFile]) -> None:
     """Logs the header lines with the column mappings that raylm has chosen, and with how it reads text files."""
     for mapping in filter(None, dict.fromkeys(map(_describe_mapping, files))):
         logger.info("%s", format_labeled([("columns", mapping)]))
+    json_files = [file for file in select_sampled_files(files) if get_suffix(file.path) == ".json"]
+    for key in dict.fromkeys(raw.key for file in json_files for raw in read_sample(file, 1) if raw.key):
+        logger.info("%s", format_labeled([("rows", f"the list in {key!r}")]))
     texts = [file.options for file in files if get_suffix(file.path) in TEXT_SUFFIXES]
     if count := sum(not (options.by_line or options.image) for options in texts):
         text = f"{format_count(count, 'document')}, cut into blocks if long. For one example per line, use"
@@ -447,20 +465,23 @@ def _check_listed_columns(source: SourceConfig, files: Sequence[SourceFile]) -> 
     ]
     if not listed:
         return
-    present = set(list_columns(load_objects(read_first_raw_rows(files[0]))))
-    if present.issuperset(listed):
+    first_rows = load_objects(read_first_raw_rows(files[0]))
+    missing = [name for name in listed if not any(has_column(row, name) for row in first_rows)]
+    if not missing:
         return
+    present = set(list_columns(first_rows))
     raw_rows = (raw for file in files for raw in read_rows(file.path, file.options))
     for raw in islice(raw_rows, _MAX_SEARCHED_ROWS):
         row = parse_if_json(raw.text)
         if isinstance(row, dict):
             present.update(row)
-        if present.issuperset(listed):
+            missing = [name for name in missing if not has_column(row, name)]
+        if not missing:
             return
     if not present:  # the problems of the rows are reported later
         return
-    name = next(name for name in listed if name not in present)
-    if next(raw_rows, None) is None or get_close_matches(name, present - get_mapped_columns(source.columns)):
+    name = missing[0]
+    if next(raw_rows, None) is None or get_close_matches(name, present - get_mapped_names(source.columns)):
         problem = f"no row has the column {name!r}, which is set in columns."
         raise DataError(format_path(source.path), problem, suggest_name(name, sorted(present)))
     logger.warning("%s: the first %d rows have no column %r", format_path(source.path), _MAX_SEARCHED_ROWS, name)

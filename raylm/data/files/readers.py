@@ -1,24 +1,25 @@
 """Reads dataset files as rows of JSON text, each with its position. Memory use is bounded by the longest row, except
-for workbooks, which are read whole.
+for workbooks and JSON objects that wrap their rows, which are read whole.
 
 JSON Lines files are only split here, and the workers that render the rows parse them in batches. Errors are returned as
 rows too, so the driver can report the first one in file order, no matter which task finishes first.
 """
 
 import csv
+import io
 import itertools
 import json
 import re
 import subprocess
 import sys
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import IO, TYPE_CHECKING, Any, AnyStr, BinaryIO, TextIO
 
-from raylm.data.column_names import read_name
 from raylm.data.files.documents import cut_blocks, hash_block
 from raylm.data.files.listing import Listing, expand_path, open_bytes
+from raylm.data.files.nested_rows import find_rows_key, locate_value, split_examples
 from raylm.data.files.spreadsheets import read_sheet
 from raylm.data.files.table_rows import JSON_COLUMN, convert_row, dump_row, iterate_table
 from raylm.data.files.workbooks import MAX_UNPACKED_BYTES, export_sheet
@@ -27,7 +28,7 @@ from raylm.errors import DataError, suggest_name
 from raylm.storage.arrow_tables import PICKLES_PROBLEM, has_pickles
 from raylm.storage.files import LFS_POINTER, LFS_START, is_lfs_pointer
 from raylm.storage.filesystem import as_os_error, describe_io_error, format_path, get_suffix
-from raylm.storage.json_rows import USE_LIST, JsonRows
+from raylm.storage.json_rows import JsonRows
 from raylm.storage.streams import open_random_access
 from raylm.storage.text import TextError, decode_start, decode_stream, describe_undecoded, find_encoding, find_undecoded
 
@@ -73,6 +74,7 @@ class RawRow:
         text: The row as JSON; None if there is a problem.
         format: Format of the rows according to the file, or "".
         unread: Whether the disk or the network failed, so that reading the file again may succeed.
+        key: The key of the JSON object whose list holds the rows, or "".
     """
 
     index: int
@@ -81,6 +83,7 @@ class RawRow:
     problem: str = ""
     format: str = ""
     unread: bool = False
+    key: str = field(default="", compare=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -233,36 +236,39 @@ def _read_json(path: str, options: ReadOptions) -> Iterator[RawRow]:
 
 
 def _split_json(stream: BinaryIO, encoding: str) -> Iterator[RawRow]:
+    rows_key: tuple[str, ...] = ()
+
+    def inspect_first(value: object, is_alone: bool) -> None:
+        nonlocal rows_key
+        if not isinstance(value, dict) or "instances" in value:
+            problem = "is neither a list of rows nor an LMFlow dataset."
+            raise RowProblem(problem, 'Expected {"type": "conversation", "instances": […]}.')
+        rows_key = find_rows_key(value) if is_alone else ()
+
     with decode_stream(stream, encoding) as text:
-        rows = JsonRows(text, MAX_ROW_BYTES, _check_first_value)
-        declared_format = ""
-        if rows.lmflow is not None:
-            if (name := rows.lmflow.get("type")) is None:
-                raise RowProblem("has instances before type.", "Put type first, as LMFlow does.")
-            if name not in LMFLOW_TYPES:
-                raise RowProblem(f"unknown type {name!r}.", suggest_name(name, LMFLOW_TYPES))
-            declared_format = LMFLOW_TYPES[name]
-        yield from (RawRow(index, line, row, "", declared_format) for index, (line, row) in enumerate(rows))
+        values = JsonRows(text, MAX_ROW_BYTES, inspect_first)
+        declared_format = "" if values.lmflow is None else _get_lmflow_format(values.lmflow)
+        indices = itertools.count()
+        for first_line, value in values:
+            for line, row in _split_list(value, rows_key, first_line) if rows_key else [(first_line, value)]:
+                for example in split_examples(row):
+                    yield RawRow(next(indices), line, example, format=declared_format, key=".".join(rows_key))
 
 
-def _check_first_value(value: object, is_alone: bool) -> None:
-    """Raises RowProblem for what isn't a row. A file's only object may be a row, or a whole table."""
-    if not isinstance(value, dict) or "instances" in value:
-        problem = "is neither a list of rows nor an LMFlow dataset."
-        raise RowProblem(problem, 'Expected {"type": "conversation", "instances": […]}.')
-    if not is_alone or any(_is_content(name, part) for name, part in value.items()):
-        return
-    for name, part in value.items():
-        if isinstance(part, list) and part and isinstance(part[0], (dict, list) if name == "data" else dict):
-            raise RowProblem(f"has its rows inside {name!r}.", USE_LIST)
-        if isinstance(part, dict) and part and (name.isdigit() or all(map(str.isdigit, part))):
-            raise RowProblem("is one object with numbered values, not a list of rows.", USE_LIST)
+def _get_lmflow_format(header: Mapping[str, str]) -> str:
+    if (name := header.get("type")) is None:
+        raise RowProblem("has instances before type.", "Put type first, as LMFlow does.")
+    if name not in LMFLOW_TYPES:
+        raise RowProblem(f"unknown type {name!r}.", suggest_name(name, LMFLOW_TYPES))
+    return LMFLOW_TYPES[name]
 
 
-def _is_content(name: str, value: object) -> bool:
-    if isinstance(value, list) and value and isinstance(value[0], dict):
-        return name in ("messages", "conversation") or "role" in value[0] or "from" in value[0]
-    return isinstance(value, str) and (name == "text" or read_name(name).is_clear)
+def _split_list(document: str, keys: tuple[str, ...], first_line: int) -> Iterator[tuple[int, str]]:
+    """Yields the line and text of each row in a list inside an object."""
+    span = locate_value(document, keys)
+    lines_before = first_line - 1 + document.count("\n", 0, span.start)
+    for line, row in JsonRows(io.StringIO(document[span]), MAX_ROW_BYTES, lambda value, is_alone: None):
+        yield lines_before + line, row
 
 
 def _read_spreadsheet(path: str, options: ReadOptions) -> Iterator[RawRow]:

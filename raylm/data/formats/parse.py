@@ -12,6 +12,7 @@ from typing import Any, cast
 from pydantic import JsonValue
 
 from raylm.data.files.readers import LINES
+from raylm.data.formats.answers import FirstAnswer, list_squad_answers, read_answer
 from raylm.data.formats.content import (
     LABEL_COLUMNS,
     UsedTexts,
@@ -23,6 +24,7 @@ from raylm.data.formats.content import (
     is_media,
     is_repeated,
 )
+from raylm.data.formats.gemini import has_parts, parse_gemini
 from raylm.data.formats.images import place_images
 from raylm.data.formats.labels import find_label_columns, find_option_columns
 from raylm.data.formats.preferences import (
@@ -40,6 +42,7 @@ from raylm.data.formats.preferences import (
 from raylm.data.formats.pretokenized import parse_tokens
 from raylm.data.formats.renaming import (
     IMAGE_KEYS,
+    PROMPT_SOURCE_KEYS,
     Aliases,
     Columns,
     find_ignored_keys,
@@ -55,10 +58,12 @@ from raylm.data.formats.transcripts import parse_chat
 from raylm.data.problems import LayoutProblem, RowProblem, as_utf8
 from raylm.data.schema import (
     MESSAGE_LISTS,
+    Conversation,
     Message,
     build_conversation,
     check_text,
     describe_type,
+    get_optional_text,
     get_required_text,
     starts_with_markup,
 )
@@ -144,6 +149,17 @@ class ParsedRow:
         return messages[0]["content"], messages[1]["content"]
 
     @property
+    def other_answers(self) -> tuple[str, ...]:
+        """The answers that the row accepts besides its completion."""
+        if self.kind == "text2text":
+            completion = self.text_pair[1]
+        elif self.kind in ("conversation", "image_text"):
+            completion = self.fields["messages"][-1]["content"]
+        else:
+            return ()
+        return completion.others if isinstance(completion, FirstAnswer) else ()
+
+    @property
     def omitted(self) -> list[str]:
         """Descriptions of the keys that are not used."""
         keys = [f"the message key {key}" for key in self.ignored_keys]
@@ -163,12 +179,16 @@ class ParsedRow:
 
 @dataclass(frozen=True, slots=True)
 class FormatSpec:
-    """A dataset format: its required keys, its parser, a description for users, and columns that are never content."""
+    """A dataset format: its required keys, its parser, a description for users, and columns that are never content.
+
+    If other datasets use the same keys, `fits` recognizes the format by a row's values.
+    """
 
     keys: tuple[str, ...]
     parse: Parser
     summary: str
     metadata: tuple[str, ...] = ()
+    fits: Callable[[Mapping[str, Any]], bool] | None = None
 
 
 class _TrackedRow(dict[str, Any]):
@@ -232,7 +252,7 @@ def parse_row(
     unread_keys = renamed.keys() - tracked.read_keys - {"images", *spec.metadata}
     unused = {own_names.get(key, key) for key in unread_keys if has_value(renamed[key])}
     if columns:
-        replaced = (instance.keys() & columns.keys()) - get_mapped_columns(columns)
+        replaced = (instance.keys() & columns.keys()) - get_mapped_columns(columns, instance)
         unused |= {key for key in replaced if has_value(instance[key])}
     row.ignored_keys = find_ignored_keys(renamed)
     row.ignored_columns = tuple(sorted(map(as_utf8, unused)))
@@ -247,7 +267,7 @@ def describe_column(name: str) -> str:
 
 
 _COMPLETION_KEYS = ("answer", "answers", "completion", "output", "response", "text")
-_PROMPT_KEYS = ("prompt", "question", "query")
+_PROMPT_KEYS = ("prompt", "question", "query", "patterns")
 """Keys whose empty text is a missing value."""
 
 
@@ -339,7 +359,9 @@ def detect_format(instance: Mapping[str, Any], own_names: Mapping[str, str] | No
     Raises:
         LayoutProblem: No format matches.
     """
-    if name := _match_keys(tuple(instance)):
+    for name in _match_keys(tuple(instance)):
+        if (fits := FORMATS[name].fits) and not fits(instance):
+            continue
         outputs = instance.get("output")
         if name == "text2text" and isinstance(outputs, list) and outputs:
             if isinstance(outputs[0], str):
@@ -352,8 +374,8 @@ def detect_format(instance: Mapping[str, Any], own_names: Mapping[str, str] | No
 
 
 @lru_cache(maxsize=1024)
-def _match_keys(keys: tuple[str, ...]) -> str:
-    return next((name for name, spec in FORMATS.items() if set(spec.keys).issubset(keys)), "")
+def _match_keys(keys: tuple[str, ...]) -> tuple[str, ...]:
+    return tuple(name for name, spec in FORMATS.items() if set(spec.keys).issubset(keys))
 
 
 def check_format(name: str, where: str) -> None:
@@ -393,6 +415,26 @@ def _make_turn_parser(prompt_key: str, completion_key: str, *, has_history: bool
     return parse
 
 
+def _make_answers_parser(prompt_key: str, answers_key: str, *, has_context: bool = False) -> Parser:
+    def parse(instance: Mapping[str, Any], role_map: RoleMap) -> ParsedRow:
+        if not isinstance(instance[prompt_key], str | None):
+            raise LayoutProblem(f"{prompt_key} is {describe_type(instance[prompt_key])}, not text.")
+        answer = read_answer(instance, answers_key) if instance[answers_key] is not None else ""
+        if not isinstance(answer, str):
+            raise LayoutProblem(f"{answers_key} is {describe_type(answer)}, not text.")
+        context = get_optional_text(instance, "context") if has_context else ""
+        prompt = "\n\n".join(filter(None, [context, get_required_text(instance, prompt_key)]))
+        row = _build_conversation_row(_build_single_turn(prompt, check_text(answer, answers_key)), instance)
+        return replace(row, empty="" if answer else answers_key)
+
+    return parse
+
+
+def _parse_messages(instance: Mapping[str, Any], role_map: RoleMap) -> Conversation:
+    parse = parse_gemini if has_parts(instance["messages"]) else parse_chat
+    return parse("messages", instance, role_map)
+
+
 def _parse_prompt_completion_row(instance: Mapping[str, Any], role_map: RoleMap) -> ParsedRow:
     has_messages = isinstance(format_completion(instance["completion"], "completion"), list | dict)
     if has_messages or isinstance(instance["prompt"], list | dict):
@@ -413,7 +455,8 @@ def _make_parser(kind: str, parse_value: Callable[[Mapping[str, Any], RoleMap], 
     return lambda instance, role_map: ParsedRow(kind, parse_value(instance, role_map))
 
 
-_conversation = _make_parser("conversation", partial(parse_chat, "messages"))
+_conversation = _make_parser("conversation", _parse_messages)
+_gemini = _make_parser("conversation", partial(parse_gemini, "contents"))
 _sharegpt = _make_parser("conversation", partial(parse_chat, "conversations"))
 _glaive = _make_parser("conversation", partial(parse_chat, "chat"))
 _tokens = _make_parser("tokens", parse_tokens)
@@ -483,6 +526,26 @@ FORMATS: dict[str, FormatSpec] = {
     "text": FormatSpec(("text",), _parse_text, "plain text, every token trained"),
     LINES: FormatSpec(("text",), _parse_text, "a text file with one example per line, rather than a document"),
     "glaive": FormatSpec(("system", "chat"), _glaive, "Glaive: a transcript, with functions in the system prompt"),
+    "gemini": FormatSpec(
+        ("contents",),
+        _gemini,
+        "Gemini: contents with parts, systemInstruction, tools",
+        fits=lambda row: has_parts(row["contents"]),
+    ),
+    "squad": FormatSpec(
+        ("question", "answers"),
+        _make_answers_parser("question", "answers", has_context=True),
+        "SQuAD: context, question, and answers with text and answer_start",
+        metadata=("plausible_answers",),
+        fits=lambda row: list_squad_answers(row, "answers") is not None,
+    ),
+    "intents": FormatSpec(
+        ("patterns", "responses"),
+        _make_answers_parser("patterns", "responses"),
+        "a chatbot's intents.json: patterns and responses",
+        metadata=("context", "context_set", "context_filter"),
+        fits=lambda row: row.keys().isdisjoint(PROMPT_SOURCE_KEYS),
+    ),
     "text_to_textlist": FormatSpec(
         ("input", "output"), _ranked, "LMFlow: a text and several continuations, best first"
     ),

@@ -17,6 +17,8 @@ OPTIONAL_KEYS = {
     "prompt_completion": "completion",
     "text2text": "output",
     "xlam": "answers",
+    "squad": "answers",
+    "intents": "responses",
     "image_text": "text",
 }
 """Format -> key of the completion, which can be missing here."""

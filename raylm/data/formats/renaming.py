@@ -5,14 +5,16 @@ from typing import Any
 
 from pydantic import JsonValue
 
+from raylm.data.formats.answers import FirstAnswer, read_answer
 from raylm.data.formats.content import format_completion, has_value, is_messages, parse_container
 from raylm.data.formats.images import PLACEHOLDER
+from raylm.data.formats.nested_values import find_column, has_column, list_prefixes, lists_items, read_column
 from raylm.data.problems import LayoutProblem, RowProblem, as_utf8
 from raylm.data.schema import MESSAGE_KEYS, WrongType, describe_type, format_as_text, parse_if_json
 
 Columns = Mapping[str, str | tuple[str, ...]]
 """Key in the format -> column in the data, or columns that are joined. An empty list leaves out the column that
-has the key's name."""
+has the key's name. A name may also be a path into a column (nested_values.py)."""
 Aliases = Mapping[str, str]
 """Column in the data -> the key that raylm has chosen for it. Unlike with `Columns`, a row may lack the column."""
 
@@ -68,7 +70,10 @@ def respell_columns(columns: Columns, names: Collection[str]) -> Columns:
     spellings = {fold_name(name): name for name in names}
 
     def respell(name: str) -> str:
-        return name if name in names else spellings.get(fold_name(name), name)
+        for column in list_prefixes(name):
+            if column in names or fold_name(column) in spellings:
+                return name if column in names else spellings[fold_name(column)] + name[len(column) :]
+        return name
 
     respelled: dict[str, str | tuple[str, ...]] = {}
     for key, wanted in columns.items():
@@ -86,8 +91,19 @@ def find_own_names(row: Mapping[str, Any], aliases: Aliases) -> dict[str, str]:
     return {key: name for name, key in reversed(list(aliases.items())) if name in row and key not in row}
 
 
-def get_mapped_columns(columns: Columns) -> set[str]:
-    """Returns the dataset columns named in `columns`."""
+def get_mapped_columns(columns: Columns, names: Collection[str] | None = None) -> set[str]:
+    """Returns the dataset's top-level columns that `columns` reads, such as `answers` for `answers.text`.
+
+    Args:
+        names: The dataset's columns. Without them, `a.b` could be either a column or a path, so it gives `a` and `a.b`.
+    """
+    if names is None:
+        return {column for name in get_mapped_names(columns) for column in list_prefixes(name)}
+    return {find_column(name, names) for name in get_mapped_names(columns)}
+
+
+def get_mapped_names(columns: Columns) -> set[str]:
+    """Returns the columns and paths in `columns`, as they're written."""
     mapped: set[str] = set()
     for names in columns.values():
         if isinstance(names, str):
@@ -128,7 +144,7 @@ def find_ignored_keys(instance: Mapping[str, Any]) -> tuple[str, ...]:
 
 
 def _apply_columns(instance: dict[str, Any], columns: Columns) -> dict[str, Any]:
-    mapped = get_mapped_columns(columns)
+    mapped = get_mapped_columns(columns, instance)
     row = {key: value for key, value in instance.items() if key not in mapped}
     if not columns.keys().isdisjoint(IMAGE_KEYS):  # either key replaces both
         row = {key: value for key, value in row.items() if key not in IMAGE_KEYS}
@@ -136,21 +152,29 @@ def _apply_columns(instance: dict[str, Any], columns: Columns) -> dict[str, Any]
         if names == ():
             row.pop(key, None)
         elif not isinstance(names, str):
-            values = [instance[name] for name in names if instance.get(name) not in (None, "", [])]
+            present = [_read_value(instance, key, name) for name in names if has_column(instance, name)]
+            values = [value for value in present if value not in (None, "", [])]
             if key in COMPLETION_KEYS and len(names) == 1:
                 values = [format_completion(value, key) for value in values]
             row[key] = _join(key, values)
-        elif names in instance:
-            row[key] = instance[names]
+        elif has_column(instance, names):
+            row[key] = _read_value(instance, key, names)
         else:
             raise LayoutProblem(f"has no column {names!r}, which is set in columns.")
     return row
 
 
+def _read_value(instance: Mapping[str, Any], key: str, name: str) -> Any:
+    if key in COMPLETION_KEYS:
+        return read_answer(instance, name)
+    value = read_column(instance, name)
+    return _join(key, [value]) if value is not None and lists_items(instance, name) else value
+
+
 def _join(key: str, values: Sequence[JsonValue]) -> JsonValue:
     """Returns the values of several columns as one: messages and images are concatenated, and other values become
     paragraphs of a text."""
-    if key in _NO_TEXT_KEYS and len(values) == 1:
+    if len(values) == 1 and (key in _NO_TEXT_KEYS or isinstance(values[0], FirstAnswer)):
         return values[0]
     containers = [parse_container(value) for value in values]
     if key in IMAGE_KEYS:

@@ -139,6 +139,8 @@ def to_standalone_object(row: ParsedRow, path: str) -> dict[str, Any]:
     if row.kind == "image_text":
         return {**row.fields, "messages": [_locate_images(message, path) for message in row.fields["messages"]]}
     if row.kind == "conversation" and (texts := row.find_prompt_and_completion()):
+        if row.other_answers:
+            return {"question": texts[0], "answers": {"text": [texts[1], *row.other_answers], "answer_start": []}}
         return {"question": texts[0], "answer": texts[1]}  # unlike a message, it may already have the chat template
     return _to_json_object(row)
 

@@ -24,7 +24,7 @@ def join_references(
     joined = []
     numbers: dict[int, int] = {}
     for group in groups.values():
-        references = dict.fromkeys(question.reference for question in group)
+        references = dict.fromkeys(text for each in group for text in (each.reference, *each.other_references))
         for question in group if keeps_rows else group[:1]:
             others = tuple(reference for reference in references if reference != question.reference)
             joined.append(replace(question, other_references=others))

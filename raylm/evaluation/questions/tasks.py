@@ -54,7 +54,8 @@ class Question:
         file: The dataset file that the prompt's image paths are relative to. Empty without images.
         image_digests: A hash of each image's content.
         stop: The strings that end a generated answer.
-        other_references: The references of other rows with this prompt, if they're scored together.
+        other_references: The other answers that its row lists, and those of other rows with this prompt if they're
+            scored together.
     """
 
     id: int
@@ -87,7 +88,7 @@ class Question:
     @property
     def reference(self) -> str:
         """A generative question's correct answer, without its thinking."""
-        return strip_markup_ends(split_reasoning(self.choices[0]).answer).strip()
+        return _clean_reference(self.choices[0])
 
     @property
     def group(self) -> str:
@@ -292,7 +293,7 @@ def build_dataset_questions(
                 raise RowProblem(row.raw.problem)
             loaded = parser.load(row.raw.text)
             dataset_prompt = parser.build_prompt(loaded, row.raw.format)
-            has_end = dataset_prompt.text is None or parser.parse(loaded, row.raw.format).kind != "text"
+            parsed = parser.parse(loaded, row.raw.format)
             image_digests = digest_images(dataset_prompt.messages, file.path) if reads_images else ()
             if image_digests and not all(source.is_function for source in config.rewards):
                 raise RowProblem("has images, which a reward model wouldn't see.", "Use a reward function or a judge.")
@@ -318,9 +319,10 @@ def build_dataset_questions(
             expected=0,
             row=reward_arguments.replace(IMAGE_MARK, PLACEHOLDER),
             options=options,
-            has_end=has_end,
+            has_end=dataset_prompt.text is None or parsed.kind != "text",
             file=file.path if image_digests else "",
             image_digests=image_digests,
+            other_references=tuple(map(_clean_reference, parsed.other_answers)),
         )
         questions.append(question)
     if positions := list(problems):
@@ -374,6 +376,10 @@ class _QuestionRenderer:
         prompts = tuple(self._prompt.render(row, choice=choice) for choice in choices)
         completions = tuple(self._completion.render(row, choice=choice) for choice in choices)
         return Question(index, prompts, completions, choices, int(self._answer(**row)))
+
+
+def _clean_reference(text: str) -> str:
+    return strip_markup_ends(split_reasoning(text).answer).strip()
 
 
 def _format_reference(value: Any) -> str:

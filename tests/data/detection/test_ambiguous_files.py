@@ -1,15 +1,18 @@
 """Every command refuses an ambiguous file and names the cause, whatever the order of its rows."""
 
 import csv
+import shlex
 from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
+from raylm.cli import main
 from raylm.config.data import DataConfig, SourceConfig
 from raylm.config.evaluation import EvaluateConfig
 from raylm.config.generate import GenerateConfig
 from raylm.config.load import load_config
+from raylm.config.objective import SUPERVISED
 from raylm.config.train import TrainConfig
 from raylm.data.dataset import Use, open_dataset
 from raylm.data.detection.resolve import NUM_CHECKED_ROWS, list_files
@@ -53,12 +56,54 @@ def write_cells(path: Path, rows: list[list[str]]) -> Path:
         [["Can I rent a boat?", "Yes, on request."], [QUESTION, ANSWER]],
         [["Write a haiku"], ["List three harbors"]],
         [["Answer the question"], [QUESTION]],
+        [["boat", "Boot"], ["sail", "Segel"], ["anchor", "Anker"]],
         [["wrong charge", "refund_request"], ["I paid twice for one night.", "refund_request"]],
     ],
 )
 def test_a_file_without_a_header_is_refused(check: Check, rows: list[list[str]], tmp_path: Path) -> None:
     with pytest.raises(DataError, match="the first row looks like data"):
         check(write_cells(tmp_path / "a.csv", rows))
+
+
+def test_a_word_list_with_a_header_gets_a_mapping(tmp_path: Path) -> None:
+    path = write_cells(tmp_path / "a.csv", [["English", "German"], ["sail", "Segel"], ["anchor", "Anker"]])
+    with pytest.raises(DataError, match=r"columns\.prompt=English columns\.response=German"):
+        open_dataset([SourceConfig(path=str(path))], Use.EXAMPLES, "data").check_columns(SUPERVISED)
+
+
+@pytest.mark.parametrize("name", ["System", "system"])
+def test_product_names_are_no_system_prompt(check: Check, name: str, tmp_path: Path) -> None:
+    path = write(tmp_path / "a.csv", [{**PAIR, name: product} for product in ("CRM", "Windows 10", "", "macOS")])
+    with pytest.raises(DataError, match=rf"the column {name} would be the system prompt.*'columns\.system=\[\]'"):
+        check(path)
+    check(f"{{path: {path}, columns: {{system: []}}}}")
+
+
+@pytest.mark.parametrize(
+    "prompts",
+    [["Harbor Guide"] * 2, ["Be brief", "Be kind"], ["CRM", "CRM", "You are a guide."], ["你是AI助手", "请简短回答"]],
+)
+def test_short_system_prompts_are_accepted(prompts: list[str], tmp_path: Path) -> None:
+    path = write(tmp_path / "a.csv", [{**PAIR, "System": prompt} for prompt in prompts])
+    dataset = open_dataset([SourceConfig(path=str(path))], Use.EXAMPLES, "data")
+    dataset.check_columns(SUPERVISED)
+    assert [read.row.fields["messages"][0]["content"] for read in dataset.read_rows() if read.row] == prompts
+
+
+def test_both_choices_for_a_system_column_work(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    path = write(tmp_path / "a.csv", [{**PAIR, "System": product} for product in ("CRM", "VPN")])
+    assert main(["data", "convert", str(path), f"{tmp_path}/b.jsonl"]) == 2
+    for is_used, advice in enumerate(capsys.readouterr().err.split("`")[1::2]):
+        assert main(["data", "convert", str(path), f"{tmp_path}/{is_used}.jsonl", *shlex.split(advice)]) == 0
+    assert ["CRM" in (tmp_path / f"{is_used}.jsonl").read_text() for is_used in (0, 1)] == [False, True]
+
+
+@pytest.mark.parametrize("num_short", [10, NUM_CHECKED_ROWS + 100])
+def test_a_passage_is_content_after_any_number_of_labels(num_short: int, tiny_model_dir: Path, tmp_path: Path) -> None:
+    citation = f"Marsh, A. and Reed, B. (2011). {CONTEXT * 4} Harbor Press."
+    rows = [{**PAIR, "source": text} for text in [*["wiki"] * num_short, citation, f"{CONTEXT} " * 5]]
+    with pytest.raises(DataError, match=f"row {num_short + 3}: .*does not use the column source"):
+        read_dataset_jobs(load_config(EvaluateConfig, tiny_model_dir, [f"data={write(tmp_path / 'a.csv', rows)}"]))
 
 
 def test_a_header_of_questions_works_with_a_mapping(check: Check, tmp_path: Path) -> None:
