@@ -100,7 +100,7 @@ def check_content(file: SourceFile, parse: Parse, kind: str, may_omit: MayOmit |
     """
     with_value = Counter[str]()
     with_content = defaultdict[str, list[RawRow]](list)
-    with_passage = set[str]()
+    first_passage: dict[str, RawRow] = {}
     unchecked = replace(file, checked_columns=None)
     for raw in read_sample(file, NUM_CHECKED_ROWS) if file.checked_columns else ():
         if raw.text and (row := _try_parse(parse, raw, unchecked)) and row.ignored_columns:
@@ -109,13 +109,13 @@ def check_content(file: SourceFile, parse: Parse, kind: str, may_omit: MayOmit |
             for name in find_content(row, instance, may_omit):
                 with_content[name].append(raw)
                 if file.has_passage(name, instance.get(name)):
-                    with_passage.add(name)
+                    first_passage.setdefault(name, raw)
     unused = [
-        name for name, rows in with_content.items() if name in with_passage or is_frequent(len(rows), with_value[name])
+        name for name, rows in with_content.items() if name in first_passage or is_frequent(len(rows), with_value[name])
     ]
     if not unused:
         return
-    first = with_content[unused[0]][0]
+    first = first_passage.get(unused[0], with_content[unused[0]][0])
     instance = load_row(first.text or "", plain=file.options.plain)
     renamed = rename_columns(instance, file.columns, file.aliases)
     format_name = detect_prompt_format(renamed) if may_omit else detect_format(renamed)

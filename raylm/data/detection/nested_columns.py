@@ -13,7 +13,7 @@ from raylm.data.formats.renaming import COMPLETION_KEYS, PROMPT_SOURCE_KEYS, Col
 
 _ANSWER_PATHS = ("*", "text.*", "*.text", "*.answer", "text", "answer")
 """Where a column of several answers may have their texts."""
-_PROMPT_LISTS = ("patterns", "questions", "prompts", "queries", "utterances", "examples", "phrases")
+_PROMPT_LISTS = ("patterns", "questions", "prompts", "queries", "utterances", "examples", "phrases", "text")
 
 
 def list_suggestions(
@@ -23,9 +23,9 @@ def list_suggestions(
     if columns := _reach_answers(suggest_columns(rows, keys, content=content, taken=taken), rows):
         yield columns
     flat_rows, paths = _flatten(rows, taken)
-    if paths and (columns := suggest_columns(flat_rows, keys, content=content, taken=taken)):
-        if reached := _reach_answers(columns, flat_rows):
-            yield {key: _restore_paths(names, paths) for key, names in reached.items()}
+    columns = suggest_columns(flat_rows, keys, content=content, taken=taken) if paths else {}
+    if columns := _reach_answers(columns, flat_rows):
+        yield {key: _restore_paths(names, paths) for key, names in columns.items()}
 
 
 def find_examples_column(rows: Rows, columns: Columns) -> str:
@@ -67,6 +67,8 @@ def _reach_answers(columns: Columns, rows: Rows) -> Columns:
     reached = dict(columns)
     for key in columns.keys() & COMPLETION_KEYS:
         (name,) = get_mapped_names({key: columns[key]})
+        if _holds_examples([parse_container(value) for value in collect_values(name, rows)]):
+            return {}
         if any(list_squad_answers(row, name) for row in rows):
             reached[key] = f"{name}.text" if isinstance(columns[key], str) else (f"{name}.text",)
         elif any(has_alternatives(name, value) for value in collect_values(name, rows)):

@@ -35,8 +35,8 @@ def read_answer(row: Mapping[str, Any], name: str) -> Any:
         return FirstAnswer.of(answers, name)
     value = read_column(row, name)
     is_intent = name == "responses" and isinstance(row.get("patterns"), str)
-    if isinstance(value, list) and (is_intent or lists_items(row, name)):
-        return FirstAnswer.of(value, name)
+    if (is_intent or lists_items(row, name)) and isinstance(listed := parse_container(value), list):
+        return FirstAnswer.of(listed, name)
     return value
 
 

@@ -52,7 +52,7 @@ def read_column(row: Mapping[str, Any], name: str) -> Any:
 
 def lists_items(row: Mapping[str, Any], name: str) -> bool:
     """Returns whether a name is a path through all items of a list."""
-    return EVERY_ITEM in name[len(find_column(name, row)) :].split(".")
+    return EVERY_ITEM in name and EVERY_ITEM in name[len(find_column(name, row)) :].split(".")
 
 
 def _read_inside(value: Any, path: str) -> Any:

@@ -443,6 +443,8 @@ def _parse_prompt_completion_row(instance: Mapping[str, Any], role_map: RoleMap)
 
 
 def _parse_text(instance: Mapping[str, Any], role_map: RoleMap) -> ParsedRow:
+    if isinstance(instance["text"], list):
+        raise LayoutProblem("text is a list, not text.")
     row = ParsedRow("text", get_required_text(instance, "text"), add_eos=instance.get("add_eos") is not False)
     return replace(row, document_hash=str(instance["document_hash"])) if instance.get("document_hash") else row
 

@@ -48,7 +48,8 @@ def parse_prompt_row(row: Mapping[str, Any], format_name: str, role_map: Mapping
         row["messages"] = []
         for text in row.pop("turns"):
             row["messages"] += [{"role": "user", "content": text}, {"role": "assistant", "content": ""}]
-    if name == "prompt_response" and isinstance(row.get("prompt"), list):
+    prompt = row.get("prompt")
+    if name == "prompt_response" and isinstance(prompt, list) and not any(isinstance(item, str) for item in prompt):
         row["messages"] = row.pop("prompt")
         name = "conversation"
     completion_key = OPTIONAL_KEYS.get(name)

@@ -375,7 +375,10 @@ def _as_dataset(config: EvaluateConfig, files: Sequence[SourceFile]) -> FileData
 
 
 def _detect_kind(questions: Iterable[Question]) -> type[Kind]:
-    return detect_kind([(question.group, question.reference) for question in questions])
+    asked = list(questions)
+    kind = detect_kind([(question.group, question.reference) for question in asked])
+    has_alternatives = any(question.other_references for question in asked)  # a row has only one label
+    return Text if kind is Labels and has_alternatives else kind
 
 
 def _read_questions(

@@ -103,6 +103,14 @@ def test_the_first_answer_is_trained_and_all_are_references(
         assert (question.text, question.reference, *question.other_references) == (f"user: {prompt}", ANSWER, OTHER)
 
 
+def test_short_replies_with_alternatives_are_not_labels(tmp_path: Path) -> None:
+    replies = (["Hello", "Hi"], ["Bye", "So long"])
+    intents = [{"patterns": [f"{texts[0]} {n}" for n in range(20)], "responses": texts} for texts in replies]
+    (tmp_path / "a.json").write_text(json.dumps({"intents": intents}))
+    config = load_config(EvaluateConfig, "http://127.0.0.1/v1", [f"data={tmp_path}/a.json", "metrics=exact_match"])
+    assert [(job.kind.name, len(job.rows)) for job in read_dataset_jobs(config)] == [("text", 40)]
+
+
 def test_an_unanswerable_question_is_empty() -> None:
     assert parse_row({**SQUAD, "answers": {"text": [], "answer_start": []}}, "auto", {}, {}).empty == "answers"
 
@@ -133,7 +141,8 @@ def test_the_advice_trains_the_answers_text(row: Row, expected: str, tmp_path: P
     "rows",
     [
         [{"question": QUESTION, "answers": ["At six.", ANSWER], "correct": 1}],
-        [{"x": QUESTION, "y": ANSWER}, *[{"x": [QUESTION], "y": ANSWER}] * 2],
+        [{"ask": QUESTION, "reply": ANSWER, "n": "x"}, *[{"ask": 7, "reply": ANSWER, "n": "x"}] * 2],
+        [{"instructions": "Use these rows for training.", "data": [{"question": QUESTION, "answer": ANSWER}]}],
     ],
 )
 def test_a_mapping_that_would_be_wrong_or_fail_is_not_suggested(rows: list[Row], tmp_path: Path) -> None:
@@ -147,6 +156,7 @@ def test_a_mapping_that_would_be_wrong_or_fail_is_not_suggested(rows: list[Row],
     [
         ({"tag": "tide", "patterns": [QUESTION], "responses": [ANSWER]}, {}, "patterns"),
         ({"x": [QUESTION], "y": ANSWER}, {"prompt": "x", "response": "y"}, "x"),
+        ({"intent": "tide", "text": [QUESTION], "responses": [ANSWER]}, {}, "text"),
         ({"intent": "tide", "utterances": [QUESTION], "answers": [ANSWER]}, {}, "utterances"),
         ({"title": "Tides of the May moon", "faqs": [{"question": QUESTION, "answer": ANSWER}]}, {}, "faqs"),
     ],

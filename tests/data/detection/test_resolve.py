@@ -51,7 +51,7 @@ def test_missing_empty_unknown_and_doubled_paths(tmp_path: Path) -> None:
 
 def test_the_first_row_of_each_dataset_is_looked_at(tmp_path: Path) -> None:
     (tmp_path / "good.json").write_text(TEXT)
-    (tmp_path / "other.json").write_text(json.dumps({"name": "x", "questions": ["a"]}))
+    (tmp_path / "other.json").write_text(json.dumps({"name": "x", "questions": 3}))
     (tmp_path / "late.jsonl").write_text(json.dumps(ROW) + "\n{}\n")
     (tmp_path / "empty.jsonl").write_text("")
 

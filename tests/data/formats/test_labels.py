@@ -79,7 +79,7 @@ def test_prompts_do_not_need_their_labels(tokenizer: Any, tmp_path: Path) -> Non
         {"options": "|".join(OPTIONS), "response": "The answer is (C)."},
         {**dict(zip("ABCD", OPTIONS, strict=True)), "answer": "C"},
         {"option_1": "lead", "option_2": "cork", "answer": "2"},
-        {"answers": {"text": ["cork"], "answer_start": [3]}},
+        {"answers": {"text": ["cork", "wood"], "votes": [3, 1]}},
     ],
     ids=name_of,
 )

@@ -103,6 +103,9 @@ ROWS: list[tuple[str, dict[str, Any], ParsedRow]] = [
         ),
     ),
     ("prompt_completion", {"prompt": [user("hi")], "completion": "yes"}, ParsedRow("conversation", HI)),
+    ("gemini", {"contents": [{"parts": "hi"}, {"role": "model", "parts": "yes"}]}, ParsedRow("conversation", HI)),
+    ("squad", {"question": "hi", "answers": {"text": ["yes"], "answer_start": [0]}}, ParsedRow("conversation", HI)),
+    ("intents", {"patterns": "hi", "responses": ["yes", "no"]}, ParsedRow("conversation", HI)),
     (
         "kto",
         {"prompt": "q", "completion": "a", "label": False},
