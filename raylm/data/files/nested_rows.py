@@ -13,6 +13,7 @@ from raylm.storage.json_rows import USE_LIST
 
 _DECODER = json.JSONDecoder(parse_int=float)  # `int` refuses long numbers
 _SEPARATOR = re.compile(r"\s*[{:,]\s*")
+_CHAT_KEYS = ("messages", "conversation", "conversations")
 _MESSAGE_KEYS = ({"role", "content"}, {"role", "tool_calls"}, {"from", "value"}, {"parts"})
 
 
@@ -38,8 +39,9 @@ def find_rows_key(document: Mapping[str, Any]) -> tuple[str, ...]:
         if found:
             return found[0]
         objects = {keys: value for keys, value in level.items() if isinstance(value, dict)}
-        if any(_is_content(name, inner) for value in objects.values() for name, inner in value.items()):
-            break
+        has_text = any(isinstance(value, str) and " " in value for value in level.values())
+        if has_text or any(_is_content(name, inner) for value in objects.values() for name, inner in value.items()):
+            break  # a row, whose metadata or answer has a list
         level = {(*keys, name): inner for keys, value in objects.items() for name, inner in value.items()}
     return ()
 
@@ -111,7 +113,7 @@ def _is_paragraph(value: object) -> bool:
 
 def _names_prompt(name: str) -> bool:
     meaning = read_name(name)
-    return name in ("messages", "conversations", "input", "text") or (meaning.is_clear and meaning.part == PROMPT)
+    return name in (*_CHAT_KEYS, "input", "text") or (meaning.is_clear and meaning.part == PROMPT)
 
 
 def _is_list_of(kind: type, value: object) -> bool:
@@ -120,6 +122,6 @@ def _is_list_of(kind: type, value: object) -> bool:
 
 def _is_content(name: str, value: Any) -> bool:
     if _is_list_of(dict, value):
-        is_chat = name in ("messages", "conversation") and not value[0].keys().isdisjoint(("role", "from", "content"))
+        is_chat = name in _CHAT_KEYS and not value[0].keys().isdisjoint(("role", "from", "content"))
         return is_chat or any(keys <= value[0].keys() for keys in _MESSAGE_KEYS)
     return isinstance(value, str) and (name == "text" or read_name(name).is_clear)

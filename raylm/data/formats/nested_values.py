@@ -28,6 +28,8 @@ def find_column(name: str, names: Collection[str]) -> str:
 
 def has_column(row: Mapping[str, Any], name: str) -> bool:
     """Returns whether a row has a column or path, even if its value is null or unusable."""
+    if name in row:
+        return True
     try:
         read_column(row, name)
     except LookupError:

@@ -47,6 +47,7 @@ def test_the_only_list_holds_the_rows(document: object, tmp_path: Path) -> None:
     [
         {"question": "Which?", "answer": [{"name": "cod"}]},
         {"dialog": [{"role": "user", "content": "Hi"}]},
+        {"body": "A whole article.", "meta": {"authors": [{"name": "Ann"}]}},
         {"contents": [{"parts": [{"text": "Hi"}]}]},
         {"data": {"question": "Which?", "answer": [{"name": "cod"}]}},
         {"prompt": "Which?", "completion": "Both.", "patterns": ["a", "b"], "responses": ["c"]},
