@@ -77,10 +77,10 @@ def split_examples(text: str) -> list[str]:
         return [text]
     if isinstance(row.get("patterns"), list) and isinstance(row.get("responses"), list | str):
         return [dump_json(example) for example in _split_intent(row)]
-    paragraphs = row.get("paragraphs", [row])
-    if isinstance(paragraphs, list) and paragraphs and all(map(_is_paragraph, paragraphs)):
-        return [dump_json(_flatten_question(row, part, question)) for part in paragraphs for question in part["qas"]]
-    return [text]
+    paragraphs = _list_paragraphs(row)
+    if not paragraphs:
+        return [text]
+    return [dump_json(_flatten_question(row, part, question)) for part in paragraphs for question in part["qas"]]
 
 
 def _split_intent(intent: dict[str, Any]) -> list[dict[str, Any]]:
@@ -103,6 +103,11 @@ def _flatten_question(article: dict[str, Any], paragraph: dict[str, Any], questi
         answers = [answer if isinstance(answer, dict) else {"text": answer} for answer in listed]
         row["answers"] = {key: [answer.get(key) for answer in answers] for key in ("text", "answer_start")}
     return row
+
+
+def _list_paragraphs(row: dict[str, Any]) -> list[dict[str, Any]]:
+    paragraphs = row.get("paragraphs", [row])
+    return paragraphs if isinstance(paragraphs, list) and all(map(_is_paragraph, paragraphs)) else []
 
 
 def _is_paragraph(value: object) -> bool:

@@ -34,8 +34,8 @@ def parse_gemini(key: str, instance: Mapping[str, Any], role_map: Mapping[str, s
         raise RowProblem(f"has no {key}.")
     messages = [message for number, turn in enumerate(turns) for message in _convert_turn(f"message {number}", turn)]
     if system := parse_container(instance.get("systemInstruction") or instance.get("system_instruction")):
-        turn = system if isinstance(system, dict) else {"parts": system}
-        opening = _convert_turn("the system instruction", turn | {"role": "system"})
+        parts = system.get("parts") if isinstance(system, dict) else system
+        opening = _convert_turn("the system instruction", {"role": "system", "parts": parts})
         messages = [message for message in opening if any(part.get("text") for part in message["content"])] + messages
     settings = {name: instance.get(name) for name in ("system", "chat_template_kwargs")}
     tools = [tool for group in _as_list(parse_container(instance.get("tools") or None)) for tool in _list_tools(group)]

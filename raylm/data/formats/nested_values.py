@@ -70,7 +70,7 @@ def _read_inside(value: Any, path: str) -> Any:
         raise KeyError(path)
     if step != EVERY_ITEM:
         return _read_inside(container[int(step)], rest) if rest else container[int(step)]
-    items = [_read_inside(item, rest) for item in container] if rest else container
+    items: list[Any] = [_read_inside(item, rest) for item in container] if rest else container
     if EVERY_ITEM in rest.split("."):
         return [inner for item in items for inner in item or ()]
     return items
