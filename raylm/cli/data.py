@@ -42,7 +42,10 @@ def add(commands: Commands) -> None:
     convert.add_argument("source", help="file, folder, pattern, URL, hf://ORG/NAME, or {path: …, columns: …}")
     convert.add_argument("target", help="output file, such as rows.jsonl")
     convert.add_argument(
-        "encoding", nargs="?", metavar="encoding=NAME", help="for text that isn't Unicode, such as cp1252"
+        "settings",
+        nargs="*",
+        metavar="SETTING=VALUE",
+        help="how to read it, such as encoding=cp1252 or hidden_rows=skip",
     )
     convert.add_argument("--format", default="auto", help="dataset format (default: detected from each row's keys)")
     convert.add_argument(
@@ -122,7 +125,7 @@ def _show_stats(options: Namespace) -> None:
 
 @log_when_silent()
 def _convert(options: Namespace) -> None:
-    from raylm.config.data import DataConfig
+    from raylm.config.data import SHEET_CHOICES, DataConfig
     from raylm.config.load import load_config
     from raylm.data.inspection.convert import convert_dataset
 
@@ -130,18 +133,22 @@ def _convert(options: Namespace) -> None:
     columns = dict(item.split("=", 1) for item in options.columns if "=" in item)
     if len(columns) != len(options.columns):
         raise ConfigError("--columns", "needs pairs such as question=q answer=a.")
-    if options.encoding and not options.encoding.startswith("encoding="):
-        raise ConfigError(options.encoding, "is an unexpected argument.", "The only setting is encoding=NAME.")
-    encoding = options.encoding.removeprefix("encoding=") if options.encoding else columns.pop("encoding", None)
+    names = ("encoding", *SHEET_CHOICES)
+    settings = {name: columns.pop(name) for name in names if name in columns}  # --columns takes all that follows it
+    for word in options.settings:
+        name, equals, value = word.partition("=")
+        if not equals or name not in names:
+            raise ConfigError(word, "is an unexpected argument.", f"The only settings are {join_names(names)}.")
+        settings[name] = value
     if not options.source.startswith("{"):
         source = {"path": options.source, "format": options.format, "columns": columns}
-        data_config = load_config(DataConfig, {"train": [source], "encoding": encoding})
+        data_config = load_config(DataConfig, {"train": [source], **settings})
     elif columns or options.format != "auto":
         raise ConfigError(
             options.source, "is a mapping, so it can't take --format or --columns.", "Set them inside it."
         )
     else:
-        data_config = load_config(DataConfig, {"encoding": encoding}, [f"train={options.source}"])
+        data_config = load_config(DataConfig, settings, [f"train={options.source}"])
     num_rows = convert_dataset(data_config, to_local_path(options.target))
     show(
         json.dumps({"rows": num_rows, "target": options.target})

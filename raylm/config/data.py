@@ -47,6 +47,22 @@ def _check_encoding(name: str) -> str:
 
 
 Encoding = Annotated[str, AfterValidator(_check_encoding)] | None
+HiddenRows = Literal["skip", "keep"] | None
+NullCells = Literal["empty", "text"] | None
+PythonLiterals = Literal["json", "text"] | None
+SHEET_CHOICES = ("hidden_rows", "null_cells", "python_literals")
+"""The settings for sheets that can be read in two ways. A section's value is the default for its datasets."""
+
+
+class SheetChoices(BaseConfig):
+    """The SHEET_CHOICES of a command that reads datasets."""
+
+    hidden_rows: HiddenRows = None
+    """Whether to `skip` or `keep` an Excel sheet's hidden rows; see `data.hidden_rows`."""
+    null_cells: NullCells = None
+    """Whether `NULL` or `NA` in a sheet is `empty` or `text`; see `data.null_cells`."""
+    python_literals: PythonLiterals = None
+    """Whether to read Python's lists and dicts in a sheet as `json` or `text`; see `data.python_literals`."""
 
 
 class SourceConfig(BaseConfig):
@@ -74,6 +90,12 @@ class SourceConfig(BaseConfig):
     """Name of the sheet to read, if an Excel workbook has several with data."""
     encoding: Encoding = None
     """Encoding of text files that aren't Unicode, such as `cp1252` for Excel's plain CSV in Western languages."""
+    hidden_rows: HiddenRows = None
+    """`data.hidden_rows` for this dataset."""
+    null_cells: NullCells = None
+    """`data.null_cells` for this dataset."""
+    python_literals: PythonLiterals = None
+    """`data.python_literals` for this dataset."""
     image_folder: Annotated[Location | None, Mark.PATH] = None
     """Folder that relative image paths start from. Default: the folder of the file that lists them."""
 
@@ -84,6 +106,11 @@ class SourceConfig(BaseConfig):
         parts = (re.sub(r"\.\w+(\.(gz|bz2|xz|zst))?$", "", part) for part in self.path.partition("?")[0].split("/"))
         names = [re.sub(r"[^\w.-]+", "_", part).strip("_.") for part in parts]
         return next(filter(None, reversed(names)), "")
+
+    def inherit_choices(self, section: Mapping[str, object]) -> Self:
+        """Returns the dataset with its section's SHEET_CHOICES wherever it has none of its own."""
+        open_names = [name for name in SHEET_CHOICES if getattr(self, name) is None]
+        return self.replace({name: section[name] for name in open_names if section.get(name)})
 
     def refuse(self, *names: str, reason: str) -> None:
         """Raises ValueError ("<name> has no effect <reason>") if any of these settings differs from its default."""
@@ -175,6 +202,11 @@ def _add_encoding(sources: tuple[SourceConfig, ...], info: ValidationInfo) -> tu
     return sources
 
 
+def _add_choices(sources: tuple[SourceConfig, ...], info: ValidationInfo) -> tuple[SourceConfig, ...]:
+    """The section's SHEET_CHOICES must be declared before the datasets."""
+    return tuple(source.inherit_choices(info.data or {}) for source in sources)
+
+
 Texts = Annotated[tuple[str, ...], Mark.TEXT]
 StopStrings = Annotated[tuple[Annotated[str, Field(min_length=1)], ...], Mark.TEXT, Mark.NEWLINES]
 TrainSources = Annotated[
@@ -182,6 +214,7 @@ TrainSources = Annotated[
     BeforeValidator(_refuse_objects),
     AfterValidator(_add_columns),
     AfterValidator(_add_encoding),
+    AfterValidator(_add_choices),
 ]
 Sources = Annotated[TrainSources, AfterValidator(_refuse_weights)]
 EvalSources = Annotated[
@@ -189,6 +222,7 @@ EvalSources = Annotated[
     BeforeValidator(_refuse_objects),
     AfterValidator(_add_columns),
     AfterValidator(_add_encoding),
+    AfterValidator(_add_choices),
     AfterValidator(_refuse_weights),
 ]
 
@@ -202,6 +236,15 @@ class DataConfig(BaseConfig):
     """Column mapping for every dataset in `train` and `eval`, as in `columns.prompt=NAME`."""
     encoding: Encoding = None
     """Encoding of the files in `train` and `eval` that aren't Unicode, as in `encoding=cp1252`."""
+    hidden_rows: HiddenRows = None
+    """Whether to `skip` or `keep` the rows of an Excel sheet that are hidden, by a filter or by hand. Default: stop if
+    there are any."""
+    null_cells: NullCells = None
+    """Whether words for missing values, such as `NULL` and `NA`, are `empty` or `text` in CSV, TSV and Excel files.
+    Default: empty in optional columns, and stop if a prompt or answer is one (docs/data.md#unclear-rows)."""
+    python_literals: PythonLiterals = None
+    """Whether lists and dicts that pandas wrote to a CSV, TSV or Excel file become `json` or stay `text`. Default:
+    stop if they're the answers."""
     train: TrainSources = Field(min_length=1)
     """Training datasets: a path, or a list of paths and mappings with `path`, `format`, `weight`, …"""
     eval: EvalSources = ()

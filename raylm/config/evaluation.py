@@ -5,7 +5,15 @@ from typing import Annotated, Literal, Self
 from pydantic import BeforeValidator, Field, model_validator
 
 from raylm.config.base import BaseConfig, LocalPath, Location, Mark
-from raylm.config.data import ColumnNames, Encoding, EvalSourceConfig, EvalSources, wrap_path_in_section
+from raylm.config.data import (
+    SHEET_CHOICES,
+    ColumnNames,
+    Encoding,
+    EvalSourceConfig,
+    EvalSources,
+    SheetChoices,
+    wrap_path_in_section,
+)
 from raylm.config.inference import BatchSamplingConfig, InferenceConfig
 from raylm.config.rollout import RewardSources
 from raylm.storage.urls import is_server_url
@@ -94,6 +102,7 @@ class TaskFile(BaseConfig):
             if task.data.path.startswith(HARNESS):
                 reason = f"on {task.data.path}, which loads its own data"
                 task.data.refuse("config", "split", "revision", "sheet", "encoding", "image_folder", reason=reason)
+                task.data.refuse(*SHEET_CHOICES, reason=reason)
         return self
 
 
@@ -127,7 +136,7 @@ class ComparisonConfig(BaseConfig):
     """The largest acceptable drop in a metric."""
 
 
-class EvaluateConfig(BatchSamplingConfig, InferenceConfig):
+class EvaluateConfig(SheetChoices, BatchSamplingConfig, InferenceConfig):
     """Configuration for `raylm evaluate`.
 
     Example:

@@ -5,13 +5,13 @@ from typing import Any, Literal, Self
 from pydantic import Field, model_validator
 
 from raylm.config.base import Location
-from raylm.config.data import ColumnNames, Encoding, Sources, Texts
+from raylm.config.data import ColumnNames, Encoding, SheetChoices, Sources, Texts
 from raylm.config.inference import BatchSamplingConfig, InferenceConfig
 
 STRUCTURES = ("json", "regex", "choice", "grammar")
 
 
-class GenerateConfig(BatchSamplingConfig, InferenceConfig):
+class GenerateConfig(SheetChoices, BatchSamplingConfig, InferenceConfig):
     """Configuration for `raylm generate`.
 
     Example:

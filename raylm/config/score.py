@@ -5,11 +5,11 @@ from typing import Annotated, Literal
 from pydantic import Field
 
 from raylm.config.base import Location, Mark
-from raylm.config.data import ColumnNames, Encoding, Sources
+from raylm.config.data import ColumnNames, Encoding, SheetChoices, Sources
 from raylm.config.placement import ActorPlacementConfig
 
 
-class ScoreConfig(ActorPlacementConfig):
+class ScoreConfig(SheetChoices, ActorPlacementConfig):
     """Configuration for `raylm score`.
 
     Example:

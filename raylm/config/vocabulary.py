@@ -4,12 +4,12 @@ from typing import Annotated, Self
 
 from pydantic import Field, model_validator
 
-from raylm.config.base import BaseConfig, Location, Mark
-from raylm.config.data import Encoding, Sources, Texts
+from raylm.config.base import Location, Mark
+from raylm.config.data import Encoding, SheetChoices, Sources, Texts
 from raylm.config.shared import ModelConfig
 
 
-class VocabularyConfig(BaseConfig):
+class VocabularyConfig(SheetChoices):
     """Configuration for `raylm vocab extend`.
 
     Example:

@@ -57,6 +57,15 @@ class UnusedContent(RowProblem):
     """A row with content in a column that its detected format ignores."""
 
 
+class OpenChoice(RowProblem):
+    """Rows that can be read in two ways until the user sets one. `override` is the more likely choice."""
+
+    def __init__(self, problem: str, remedy: str, override: str) -> None:
+        super().__init__(problem, remedy)
+        self.args = (problem, remedy, override)  # for pickling
+        self.override = override
+
+
 class UnusedRow(RowProblem):
     """A row that's dropped for a reason other than being malformed."""
 

@@ -5,6 +5,7 @@ content parts) the same keys in all rows, which changes the output of a template
 """
 
 import json
+import math
 import re
 import shlex
 import uuid
@@ -37,6 +38,9 @@ IMAGE_MARK = "\ufdd0"
 """Marks an image's position in a message. Unicode reserves this character for internal use."""
 PROBLEM_MARK = "\ufdd1"
 """In a row's JSON, separates a cell's text from the reason it can't be used (`UnusableText`)."""
+MISSING_MARK = f"{PROBLEM_MARK}missing"
+PYTHON_MARK = f"{PROBLEM_MARK}python"
+"""These two follow the text of a `MissingText` and a `PythonText`."""
 _NUMBER_MARK = uuid.uuid4().hex
 _MARKED_NUMBER = re.compile(f'"{_NUMBER_MARK}([^"]*)"')
 _LOSS_KEYS = ("train", "loss", "weight", "loss_weight")
@@ -132,6 +136,17 @@ class UnusableText(str):
         return marked
 
 
+class MissingText(str):
+    """A cell such as `NULL`, which is empty wherever a value is optional."""
+
+    def __bool__(self) -> bool:
+        return False
+
+
+class PythonText(str):
+    """A cell with a list or dict as Python prints it."""
+
+
 def strip_markup_ends(text: str) -> str:
     """Strips common models' control tokens from the end of a text, for when there's no tokenizer to ask."""
     return re.sub(rf"(\s*({MARKUP.pattern}))+\s*\Z", "", text)
@@ -142,8 +157,12 @@ def starts_with_markup(text: str) -> bool:
     return bool(MARKUP.match(text.removeprefix("<|begin_of_text|>").removeprefix("<bos>")))
 
 
+class _NotJson(RowProblem):
+    """NaN or an infinity, which Python's `json` writes."""
+
+
 def _refuse_constant(name: str) -> NoReturn:
-    raise RowProblem(f"{name} is not JSON.", "Replace it with a number or null.")
+    raise _NotJson(f"{name} is not JSON.", "Replace it with a number or null.")
 
 
 def _build_object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
@@ -157,18 +176,51 @@ def _build_object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
 DECODER = json.JSONDecoder(parse_constant=_refuse_constant)
 """Reads JSON as servers do: numbers lose their spelling, and the last value of a repeated key wins."""
 _EXACT = json.JSONDecoder(parse_constant=_refuse_constant, parse_float=SpelledFloat, object_pairs_hook=_build_object)
+_WITH_CONSTANTS = json.JSONDecoder(parse_float=SpelledFloat, object_pairs_hook=_build_object)
 MAX_MESSAGES = 10_000
 MAX_COLUMNS = 100_000
 MAX_DEPTH = 100
 
 
 def load_json(text: str) -> Any:
-    """Parses a JSON text. Raises json.JSONDecodeError, or RowProblem for NaN, repeated keys and rows past a limit."""
+    """Parses a JSON text. In a row, NaN is a missing value, and a column with a nested NaN or an infinity is unusable.
+
+    Raises:
+        json.JSONDecodeError: The text isn't JSON.
+        RowProblem: It repeats a key, is past a limit, or has NaN outside an object.
+    """
+    try:
+        return read_marks(_load_strictly(text), text)
+    except _NotJson:
+        row = _WITH_CONSTANTS.decode(text)
+        if not isinstance(row, dict):
+            raise
+    _check_limits(row, text)
+    return {name: _replace_constants(name, cell) for name, cell in row.items()}
+
+
+def _load_strictly(text: str) -> Any:
     value = _EXACT.decode(text)
     _check_limits(value, text)
-    if PROBLEM_MARK in text and isinstance(value, dict):
-        return {name.partition(PROBLEM_MARK)[0]: _split_problem(cell) for name, cell in value.items()}
     return value
+
+
+def _replace_constants(name: str, cell: JsonValue) -> JsonValue:
+    if isinstance(cell, float) and math.isnan(cell):
+        return None
+    text = dump_json(cell)
+    try:
+        DECODER.decode(text)
+    except _NotJson as problem:
+        return UnusableText.of(text, f"{name}: {problem}")
+    return cell
+
+
+def read_marks(row: Any, text: str) -> Any:
+    """Returns a row, parsed from `text`, with each marked cell as its own type of text."""
+    if PROBLEM_MARK in text and isinstance(row, dict):
+        return {name.partition(PROBLEM_MARK)[0]: _split_problem(cell) for name, cell in row.items()}
+    return row
 
 
 def _check_limits(value: Any, text: str) -> None:
@@ -185,7 +237,12 @@ def _check_limits(value: Any, text: str) -> None:
 
 
 def _split_problem(cell: JsonValue) -> JsonValue:
-    return UnusableText.of(*cell.split(PROBLEM_MARK, 1)) if isinstance(cell, str) and PROBLEM_MARK in cell else cell
+    if not isinstance(cell, str) or PROBLEM_MARK not in cell:
+        return cell
+    text, _, problem = cell.partition(PROBLEM_MARK)
+    if cell.endswith(MISSING_MARK):
+        return MissingText(text)
+    return PythonText(text) if cell.endswith(PYTHON_MARK) else UnusableText.of(text, problem)
 
 
 def dump_json(value: object, *args: Any, dumps: Callable[..., str] = json.dumps, **options: Any) -> str:
@@ -243,6 +300,8 @@ def get_messages(key: str, instance: Mapping[str, Any]) -> list[Any]:
     raw = instance.get(key)
     if isinstance(raw, list) and raw:
         return raw
+    if isinstance(raw, UnusableText):
+        raise RowProblem(raw.problem)
     if isinstance(raw, str) and raw:
         raise RowProblem(f"{key} is text, not a list.", "A list may be stored as text, but only as JSON.")
     if not raw:
@@ -283,7 +342,7 @@ def parse_tools(raw: JsonValue, key: str = "tools") -> list[Tool]:
     Raises:
         RowProblem: The descriptions are malformed.
     """
-    if raw in (None, "", "null"):
+    if raw in (None, "", "null") or isinstance(raw, MissingText):
         return []
     if isinstance(raw, str):  # ShareGPT stores the list as JSON text
         try:
@@ -319,7 +378,7 @@ def get_required_text(instance: Mapping[str, Any], key: str) -> str:
 def get_optional_text(instance: Mapping[str, Any], key: str) -> str:
     """Returns the text under `key`, or "" if it's missing or null. Any other non-text value raises RowProblem."""
     value = instance.get(key)
-    return "" if value is None else check_text(value, key)
+    return "" if value is None or (isinstance(value, str) and not value) else check_text(value, key)
 
 
 def format_as_text(value: JsonValue) -> str:
@@ -415,7 +474,7 @@ def parse_if_json(value: JsonValue) -> JsonValue:
 
     CSV files, and many Parquet files, store lists and objects as JSON text.
     """
-    if not isinstance(value, str):
+    if not isinstance(value, str) or isinstance(value, UnusableText):
         return value
     try:
         return load_json(value)
@@ -517,7 +576,7 @@ def parse_tool_calls(raw: JsonValue, where: str) -> list[dict[str, Any]]:
         arguments = function.get("arguments")
         if isinstance(arguments, str):
             try:
-                arguments = load_json(arguments)
+                arguments = _load_strictly(arguments)
             except ValueError:
                 raise RowProblem(
                     f"{where}: the arguments of {function['name']} are text, but not valid JSON: {arguments[:40]!r}."

@@ -12,6 +12,7 @@ from typing import Any
 from pydantic import JsonValue
 
 from raylm.config.base import BaseConfig
+from raylm.config.data import SHEET_CHOICES
 from raylm.config.engine import ENGINE_CAPACITY_KEYS
 from raylm.config.placement import ACTOR_PLACEMENT_KEYS
 from raylm.data.detection.resolve import SourceFile
@@ -22,7 +23,7 @@ from raylm.storage.filesystem import format_path
 from raylm.storage.urls import hide_secrets
 from raylm.utils.threads import map_in_threads
 
-RULES_VERSION = 11
+RULES_VERSION = 12
 """Bump it when the same settings start to give different results, such as after a change to prompts or scoring. An
 evaluation's cache then misses, and a resumed `generate` or `score` says so."""
 
@@ -31,6 +32,7 @@ _MAY_CHANGE = {
     "data",
     "columns",
     "encoding",
+    *SHEET_CHOICES,
     "output",
     "overwrite",
     "resume",

@@ -15,6 +15,7 @@ import pyarrow as pa
 from raylm.data.detection.resolve import SourceFile
 from raylm.data.files.readers import RawRow, read_rows
 from raylm.data.problems import as_utf8
+from raylm.data.schema import read_marks
 from raylm.data.snapshots.folders import find_digest
 from raylm.errors import DataError
 from raylm.inference.answers import Line
@@ -117,7 +118,7 @@ def _load_row(raw: RawRow) -> Line:
     """A malformed row has no values, but its result has the error."""
     with suppress(ValueError, RecursionError):
         if isinstance(row := json.loads(raw.text or ""), dict):
-            return row
+            return dict(read_marks(row, raw.text or ""))
     return {}
 
 

@@ -3,7 +3,7 @@
 from raylm.stored import conversions
 from raylm.stored.edits import Added, Change, Converted, Removed, Widened
 
-FORMAT = 16
+FORMAT = 17
 """The format that this release writes. Raise it in a release whose files an earlier one would misread."""
 OLDEST_FORMAT = 12
 
@@ -80,5 +80,21 @@ CHANGES: list[Change] = [
     Added("job", "request.skip_bad_rows", was=False),
     Widened("job", "request.format"),
     Added("evaluation report", "runs", was={}),
+    # Format 17
+    Added("settings", "data.hidden_rows", was="keep"),
+    Added("settings", "data.null_cells", was="text"),
+    Added("settings", "data.python_literals", was="text"),
+    Added("settings", "data.train.*.hidden_rows", was=None),
+    Added("settings", "data.train.*.null_cells", was=None),
+    Added("settings", "data.train.*.python_literals", was=None),
+    Added("settings", "data.eval.*.hidden_rows", was=None),
+    Added("settings", "data.eval.*.null_cells", was=None),
+    Added("settings", "data.eval.*.python_literals", was=None),
+    Added("inference settings", "hidden_rows", was=None),
+    Added("inference settings", "null_cells", was=None),
+    Added("inference settings", "python_literals", was=None),
+    Added("inference settings", "data.*.hidden_rows", was=None),
+    Added("inference settings", "data.*.null_cells", was=None),
+    Added("inference settings", "data.*.python_literals", was=None),
 ]
 """An entry's `kind` is the name of a `Stored` type, or `settings` for training settings wherever they're stored."""

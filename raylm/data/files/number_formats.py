@@ -1,4 +1,4 @@
-"""Writes a cell's value as Excel shows it, with English separators. Dates and times are always in ISO form."""
+"""Writes a cell's value as Excel shows it, with English separators. Dates are always in ISO form."""
 
 import datetime
 import re
@@ -7,6 +7,7 @@ from functools import lru_cache
 
 _DECORATION = re.compile(r'"([^"]*)"|\\(.)|\[\$([^\]-]*)[^\]]*\]|([^\w#?.,%;@/\[*])|[_*].|\[[A-Za-z]{3,}\d*\]')
 """Literal text and currency symbols, in a group, or else padding and colors, which aren't text."""
+_LOCALE = re.compile(r"\[\$-[^\]]*\]")
 _NUMBER = re.compile(r"(?P<whole>[#,]*[0,]*[#0])(?:\.(?P<zeros>0*)(?P<optional>#*))?")
 
 
@@ -21,14 +22,9 @@ def format_plain(value: object) -> str:
 
 def format_shown(value: object, code: str) -> str | None:
     """Returns a value in the number format `code`, such as `$#,##0.00`, or None if that isn't supported."""
-    if isinstance(value, datetime.date):
-        moment = datetime.datetime.fromisoformat(value.isoformat())
-        shows_time = re.search("[hs]", _DECORATION.sub("", code).lower())
-        shows_date = re.search("[dy]", _DECORATION.sub("", code).lower())
-        if not shows_time:
-            return format_plain(moment.date())
-        return format_plain(moment if shows_date else moment.time())
-    if isinstance(value, str | bool | datetime.time) or code.lower() in ("general", "@"):
+    if isinstance(value, datetime.date | datetime.time):
+        return _format_moment(value, _DECORATION.sub("", code).lower())
+    if isinstance(value, str | bool) or _LOCALE.sub("", code).lower() in ("general", "@"):
         return format_plain(value)
     if not isinstance(value, int | float) or re.search(r"\[[<=>]", code):
         return None
@@ -37,6 +33,20 @@ def format_shown(value: object, code: str) -> str | None:
     if value <= 0 and position < len(sections):
         return _format_number(abs(Decimal(format_plain(value))), sections[position])
     return _format_number(Decimal(format_plain(value)), sections[0])
+
+
+def _format_moment(value: datetime.date | datetime.time, code: str) -> str:
+    """A time without a date may be a duration, so it keeps its format's parts: `00:03` would look like 3 seconds."""
+    if isinstance(value, datetime.date):
+        moment = datetime.datetime.fromisoformat(value.isoformat())
+        if not re.search("[hs]", code):
+            return str(moment.date())
+        if re.search("[dy]", code):
+            return format_plain(moment)
+        value = moment.time()
+    if "s" not in code:
+        return format_plain(value)
+    return str(value) if "h" in code or value.hour else str(value).removeprefix("00:")
 
 
 def _format_number(number: Decimal, section: str) -> str | None:

@@ -10,11 +10,12 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cache
 
-from raylm.config.data import EvalSourceConfig, SourceConfig
+from raylm.config.data import SHEET_CHOICES, EvalSourceConfig, SourceConfig
 from raylm.data.files.listing import Listing, fingerprint_file, is_image
 from raylm.data.files.readers import (
     LINES,
     READERS,
+    SHEET_SUFFIXES,
     TEXT_SUFFIXES,
     WORKBOOK_SUFFIXES,
     ReadOptions,
@@ -22,6 +23,7 @@ from raylm.data.files.readers import (
     find_readable_files,
 )
 from raylm.data.files.splits import SAVED_STATE, FolderLayout, guess_split, read_layout
+from raylm.data.files.unclear_folders import check_copies, check_skipped_files, check_test_files
 from raylm.errors import DataError, first_line, join_names
 from raylm.storage.filesystem import get_suffix
 from raylm.storage.hub_files import download_small_parquet, prepare_dataset
@@ -32,6 +34,8 @@ logger = logging.getLogger(__name__)
 FilePart = tuple[str, ReadOptions]
 """A file's path, and which of its rows to read."""
 _TRAIN = "train"
+_HUB_CHOICES = {"hidden_rows": "keep", "null_cells": "empty", "python_literals": "text"}
+"""A Hub dataset's rows are the ones that `datasets` and the Hub's viewer show."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,6 +65,8 @@ def select_files(source: SourceConfig, setting: str, *, for_training: bool = Tru
         remedy = f"To choose files, use a pattern such as {posixpath.join(listing.where, '**/*.md')}."
         warn_once(logger, f"{listing.where}: these files aren't read as data: {join_names(unread)}. {remedy}")
     options = _choose_options(source, listing, by_line=by_line or source.format == LINES)
+    if layout.is_inferred and not (source.split or listing.is_on_hub):
+        _refuse_guesses(source, listing, layout, options, for_training=for_training)
     if not layout.splits and not source.split:
         selection = Selection([(listing.locate(name), options[name]) for name in layout.others])
         if listing.is_folder and SAVED_STATE not in listing.paths:
@@ -85,6 +91,18 @@ def select_files(source: SourceConfig, setting: str, *, for_training: bool = Tru
     return replace(selection, images=images, captions=_pair_captions(listing, images))
 
 
+def _refuse_guesses(
+    source: SourceConfig, folder: Listing, layout: FolderLayout, options: dict[str, ReadOptions], *, for_training: bool
+) -> None:
+    is_evaluation = isinstance(source, EvalSourceConfig)
+    if not is_evaluation:  # which has to name its split anyway
+        check_skipped_files(folder, layout)
+    if for_training and not is_evaluation:
+        check_test_files(folder, layout.splits.get(_TRAIN, []) if layout.splits else layout.others)
+    if not layout.splits:
+        check_copies(folder, layout.others, options)
+
+
 def _pair_captions(folder: Listing, images: Sequence[str]) -> dict[str, str]:
     """Pairs `0.txt` with `0.png`, if most text files have an image. The others are then reported as missing theirs."""
     suffixes = dict(map(posixpath.splitext, images))
@@ -103,7 +121,12 @@ def _choose_options(source: SourceConfig, listing: Listing, *, by_line: bool) ->
         raise DataError(listing.where, "is not an Excel workbook, so it has no sheets.", "Remove `sheet`.")
     options = dict.fromkeys(listing.paths, ReadOptions(encoding=source.encoding))
     options |= dict.fromkeys(texts, ReadOptions(by_line=by_line, encoding=source.encoding))
-    return options | dict.fromkeys(workbooks, ReadOptions(sheet=source.sheet))
+    options |= dict.fromkeys(workbooks, ReadOptions(sheet=source.sheet))
+    choices = source.model_dump(include=set(SHEET_CHOICES), exclude_none=True)
+    if listing.is_on_hub:
+        choices = _HUB_CHOICES | choices
+    sheets = [name for name, path in listing.paths.items() if get_suffix(path) in SHEET_SUFFIXES]
+    return options | {name: replace(options[name], **choices) for name in sheets}
 
 
 def _suggest_patterns(folder: Listing, layout: FolderLayout) -> str:

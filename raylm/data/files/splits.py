@@ -8,7 +8,7 @@ second, which single files and patterns never pay.
 import json
 import posixpath
 import re
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -39,11 +39,13 @@ class FolderLayout:
         splits: The files of each split; empty if the folder has no splits.
         others: Data files that belong to no split.
         unread: Files that are left out because the data has another file type.
+        is_inferred: Whether the splits come from file names, rather than from a README or `save_to_disk`.
     """
 
     splits: dict[str, list[str]]
     others: Sequence[str] = ()
     unread: Sequence[str] = ()
+    is_inferred: bool = False
 
     @property
     def names(self) -> list[str]:
@@ -67,10 +69,40 @@ def read_layout(folder: Listing, config: str | None) -> FolderLayout:
 
 def guess_split(name: str) -> str:
     """Returns the split that a person would read from a path: the last one it mentions, or else `train`."""
+    splits = _map_keywords()
+    return next((splits[word] for word in reversed(re.findall("[a-z]+", name.lower())) if word in splits), "train")
+
+
+def find_clear_splits(names: Sequence[str]) -> dict[str, str]:
+    """Returns the split of each file that was named for one on purpose, in upper or lower case.
+
+    Either the file or its folder has no other name, as in `Test.csv` and `train/faq.csv`, or two files differ only in
+    their splits, as `faq_train.csv` and `faq_test.csv` do.
+    """
+    splits = _map_keywords()
+    keyword = "|".join(splits)
+    clear = {}
+    twins = defaultdict[str, list[str]](list)
+    for name in names:
+        stem = name.lower().rpartition(get_suffix(name))[0]
+        if exact := re.search(rf"(?:^|/)({keyword})(?:[-_. ]*\d[^/]*)?(?:/|$)", stem):
+            clear[name] = splits[exact[1]]
+        else:
+            twins[re.sub(f"(?<![a-z])({keyword})(?![a-z])", "*", stem)].append(name)
+    for group in twins.values():
+        if len(set(map(guess_split, group))) > 1:
+            clear |= {name: guess_split(name) for name in group}
+    return clear
+
+
+def _list_keywords() -> dict[str, list[str]]:
     from datasets.data_files import SPLIT_KEYWORDS
 
-    words = reversed(re.findall("[a-z]+", name.lower()))
-    return next((str(split) for word in words for split in SPLIT_KEYWORDS if word in SPLIT_KEYWORDS[split]), "train")
+    return {str(split): words for split, words in SPLIT_KEYWORDS.items()}
+
+
+def _map_keywords() -> dict[str, str]:
+    return {word: split for split, words in _list_keywords().items() for word in words}
 
 
 def _read_layout(folder: Listing, config: str | None) -> FolderLayout:
@@ -97,11 +129,28 @@ def _read_layout(folder: Listing, config: str | None) -> FolderLayout:
     # Markdown pages are named after topics, such as `training.md` and `testing.md`.
     has_train = any("train" in name.removesuffix(".md").split("/") for name in names)
     candidates = [name for name in names if has_train or get_suffix(name) != ".md"]
-    splits = {split: _keep_main_type(files) for split, files in _infer_splits(candidates, data_dir).items()}
+    inferred = _infer_splits(candidates, data_dir)
+    if not folder.is_on_hub:
+        inferred = _follow_clear_names(inferred, candidates)
+    splits = {split: _keep_main_type(files) for split, files in inferred.items()}
     if not splits and folder.is_on_hub:
         names = _keep_main_type(names)
     assigned = {name for files in splits.values() for name in files}
-    return FolderLayout(splits, [name for name in names if name not in assigned], sorted(set(all_names) - set(names)))
+    others = [name for name in names if name not in assigned]
+    return FolderLayout(splits, others, sorted(set(all_names) - set(names)), is_inferred=True)
+
+
+def _follow_clear_names(splits: dict[str, list[str]], names: Sequence[str]) -> dict[str, list[str]]:
+    """Corrects `datasets`, which trains on `Test.csv` and `training_data/test.csv`."""
+    current = {name: split for split, files in splits.items() for name in files}
+    clear = find_clear_splits(names)
+    is_sharded = any(re.search(r"-\d{5}-of-\d{5}", name) for name in current)
+    is_divided = "train" in clear.values() and len(set(clear.values())) > 1
+    if is_sharded or not is_divided or clear.items() <= current.items():
+        return splits
+    assigned = current | clear
+    corrected = {split: [name for name in names if assigned.get(name) == split] for split in _list_keywords()}
+    return {split: files for split, files in corrected.items() if files}
 
 
 def _read_config(folder: Listing, name: str | None) -> dict[str, Any] | None:

@@ -8,41 +8,57 @@ from itertools import chain, islice
 from typing import TextIO
 
 from raylm.data.column_names import read_name
+from raylm.data.files.unclear_cells import NULL_WORDS, CellReader
 from raylm.data.problems import RowProblem
+from raylm.data.schema import PROBLEM_MARK
 from raylm.storage.csv_rows import read_lines, split_cells
+from raylm.storage.text import TextError
 
 _SAMPLE_LINES = 50
 _SAMPLE_LINE_CHARS = 2**16
 """How much of a file determines its separator and header."""
+_MAX_BLANK_LINES = 2**20
+_MAX_TITLES = 5
+_QUOTED_ROWS = 5
+_JUDGED_ROWS = 200
+_JUDGED_CHARS = 2**20
+"""How much of a file determines what its columns hold."""
+_BARE_WORDS = NULL_WORDS | {"TRUE", "FALSE"}
+_NAME = re.compile(r"[^\W\d]\w*")
+
+_NumberedRow = tuple[int, dict[str, str] | RowProblem]
 
 
-def read_sheet(text: TextIO, separators: str) -> Iterator[tuple[int, dict[str, str] | RowProblem]]:
+def read_sheet(
+    text: TextIO, separators: str, *, null_cells: str | None = None, python_literals: str | None = None
+) -> Iterator[_NumberedRow]:
     """Yields the number of each non-empty row, with its cells by column name or its problem.
 
-    Rows are numbered as in a spreadsheet, where a line break inside a cell doesn't start a new row.
+    Rows are numbered as in a spreadsheet, where a line break inside a cell doesn't start a new row. For
+    `null_cells` and `python_literals`, see `CellReader`.
 
     Raises:
         RowProblem: Two columns have the same name.
         TextError: The file can't be parsed.
     """
     lines = read_lines(text)
-    first_lines = list(islice(lines, _SAMPLE_LINES))
+    first_lines = _read_first_lines(lines)
     if "|" not in "".join(first_lines[:1]):  # cells often have it, as in <|im_start|>
         separators = separators.replace("|", "")
     separator = max(separators, key=lambda candidate: _rate_sample(_parse_sample(first_lines, candidate)))
     sample = _parse_sample(first_lines, separator)
     num_titles = _count_titles(sample)
-    records = split_cells(chain(first_lines, lines), separator, "".join(first_lines), sample[num_titles:])
+    start = "".join(first_lines)
+    records = split_cells(chain(first_lines, lines), separator, start, sample[num_titles:], NULL_WORDS)
     rows = ((number, cells) for number, cells in enumerate(records, 1) if _find_filled(cells))
     _, header = next(islice(rows, num_titles, None), (0, []))
     _check_header(header)
     header = _pad_header(header, sample[num_titles + 1 :])
-    names = sorted(filter(None, header))
-    for number, cells in rows:
-        if sorted(filter(None, cells)) == names:  # the header of an appended file, maybe in another order
-            header = cells + header[len(cells) :]
-        else:
-            yield number, _name_cells(cells, header)
+    first_rows, remaining = _look_ahead(_name_rows(rows, header))
+    quotes_text = _quotes_text(start, sample[num_titles : num_titles + _QUOTED_ROWS])
+    reader = CellReader.fit(first_rows, null_cells=null_cells, python_literals=python_literals, quotes_text=quotes_text)
+    for number, row in remaining:
+        yield number, reader.read(row) if isinstance(row, dict) else row
 
 
 def looks_like_table(lines: Sequence[str]) -> bool:
@@ -54,10 +70,63 @@ def looks_like_table(lines: Sequence[str]) -> bool:
     return is_header and any(read_name(name).is_clear for name in names)
 
 
+def _read_first_lines(lines: Iterator[str]) -> list[str]:
+    """Empty lines don't count, since a filter may hide many rows in a row."""
+    first_lines = []
+    num_filled = 0
+    for line in islice(lines, _MAX_BLANK_LINES):
+        first_lines.append(line)
+        num_filled += line != "\n"
+        if num_filled == _SAMPLE_LINES:
+            break
+    return first_lines
+
+
+def _quotes_text(start: str, rows: Sequence[list[str]]) -> bool:
+    """Returns whether all text in these rows is in quotes. R leaves numbers, dates and booleans bare."""
+    texts = [cell for cells in rows for cell in cells if cell[:1].isalpha() and cell not in _BARE_WORDS]
+    return bool(texts) and all('"{}"'.format(cell.replace('"', '""')) in start for cell in texts)
+
+
+def _look_ahead(rows: Iterator[_NumberedRow]) -> tuple[list[dict[str, str]], Iterator[_NumberedRow]]:
+    """Returns the cells of the first rows, and all rows. An error is still raised after the rows before it."""
+    seen = []
+    num_chars = 0
+    failure = None
+    try:
+        for number, row in islice(rows, _JUDGED_ROWS):
+            seen.append((number, row))
+            num_chars += sum(map(len, row.values())) if isinstance(row, dict) else 0
+            if num_chars > _JUDGED_CHARS:
+                break
+    except (TextError, UnicodeError) as error:
+        failure = error
+
+    def replay() -> Iterator[_NumberedRow]:
+        yield from seen
+        if failure:
+            raise failure
+        yield from rows
+
+    return [row for _, row in seen if isinstance(row, dict)], replay()
+
+
+def _name_rows(rows: Iterator[tuple[int, list[str]]], header: list[str]) -> Iterator[_NumberedRow]:
+    names = sorted(filter(None, header))
+    for number, cells in rows:
+        if sorted(filter(None, cells)) == names:  # the header of an appended file, maybe in another order
+            header = cells + header[len(cells) :]
+        elif len(cells) < len(header):  # some programs leave out empty cells at the end
+            absent = f"{PROBLEM_MARK}has {len(cells)} values for {len(header)} columns."
+            yield number, _name_cells(cells + [absent if name.strip() else "" for name in header[len(cells) :]], header)
+        else:
+            yield number, _name_cells(cells, header)
+
+
 def _parse_sample(lines: Sequence[str], separator: str) -> list[list[str]]:
-    reader = csv.reader((line[:_SAMPLE_LINE_CHARS] for line in lines), delimiter=separator)
+    reader = csv.reader((line[:_SAMPLE_LINE_CHARS] for line in lines if line != "\n"), delimiter=separator)
     rows = list(reader)
-    if len(lines) == _SAMPLE_LINES:
+    if len(lines) - lines.count("\n") == _SAMPLE_LINES:
         rows.pop()  # the sample may end inside a cell
     return [cells for cells in rows if _find_filled(cells)]
 
@@ -81,7 +150,15 @@ def _pad_header(header: list[str], body: Sequence[list[str]]) -> list[str]:
 
 
 def _count_titles(rows: Sequence[list[str]]) -> int:
-    """Returns the number of single-cell rows above the header of a table with several columns."""
+    """Returns the number of rows above the header of a table with several columns.
+
+    A title has a single cell, unless the names below it leave no doubt about the header.
+    """
+    for position, cells in enumerate(rows[: min(_MAX_TITLES + 1, len(rows) - 1)]):
+        if _count_clear_parts(cells) > 1:
+            if position and _is_header_below(cells, rows[:position]):
+                return position
+            break
     filled = [_find_filled(cells) for cells in rows]
     wide_rows = [position for position, columns in enumerate(filled) if len(columns) > 1]
     if len(wide_rows) < max(2, len(rows) / 2):
@@ -92,6 +169,19 @@ def _count_titles(rows: Sequence[list[str]]) -> int:
     is_column_name = first_cell.isidentifier() and first_cell.islower() and (is_familiar or len(rows[0]) == 1)
     follows_index = filled[0] == [1] and filled[header] == [0, 1]  # pandas leaves its index column unnamed
     return 0 if is_column_name or follows_index else header
+
+
+def _count_clear_parts(cells: Sequence[str]) -> int:
+    meanings = (read_name(cell) for cell in cells if len(cell.split(maxsplit=3)) <= 3)
+    return len({meaning.part for meaning in meanings if meaning.is_clear})
+
+
+def _is_header_below(cells: Sequence[str], above: Sequence[list[str]]) -> bool:
+    """Tells `question,answer` under a title and a date from the same words in a list of opposites."""
+    names = [cell.strip() for cell in cells if cell.strip()]
+    titles = [cell.strip() for cell in above[0] if cell.strip()]
+    may_be_header = len(titles) >= len(names) and all(map(_NAME.fullmatch, titles))
+    return not may_be_header and _count_clear_parts([name for name in names if _NAME.fullmatch(name)]) > 1
 
 
 def _find_filled(cells: Sequence[str]) -> list[int]:

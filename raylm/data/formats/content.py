@@ -4,7 +4,6 @@ A clear name (`context`, `prompt_id`) settles it. Otherwise, messages and senten
 heuristics, so a dataset is judged on many rows (`is_frequent`), and the user can override the result.
 """
 
-import ast
 import json
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -27,16 +26,19 @@ from raylm.data.column_names import (
     has_metadata_prefix,
     read_name,
 )
+from raylm.data.files.unclear_cells import convert_to_json
 from raylm.data.problems import RowProblem
 from raylm.data.schema import (
     DECODER,
     MESSAGE_KEYS,
     ROLE_ALIASES,
     ROLES,
+    MissingText,
     UnusableText,
     format_as_text,
     load_json,
     parse_if_json,
+    read_marks,
 )
 
 LABEL_COLUMNS = ("label", "kto_tag")
@@ -52,8 +54,6 @@ _MEDIA_FILE = re.compile(
 )
 _ROLE_NAMES = (*ROLES, *ROLE_ALIASES)
 _PYTHON_MESSAGES = re.compile(rf"\[?\{{(?=').*?'(role|from)': '({'|'.join(_ROLE_NAMES)})'", re.S)
-_MISSING_COMMA = re.compile(r"""('(?:[^'\\]++|\\.)*+'|"(?:[^"\\]++|\\.)*+")|(?<=\})\s+(?=\{)""")
-"""A Python string, in a group, or the gap between two dicts in a printed NumPy array."""
 _PLACEHOLDERS = frozenset(("-", "--", "\u2013", "\u2014", "n/a", "#n/a", "na", "nan", "none", "null"))
 _YEAR = re.compile(r"\b(19|20)\d\d\b")
 _UNSPACED = re.compile("[\u0e00-\u0eff\u1000-\u109f\u1780-\u17ff\u3040-\u30ff\u3400-\u9fff]")
@@ -157,7 +157,7 @@ def is_boolean(value: JsonValue) -> bool:
 def has_value(value: object) -> bool:
     """Returns False for null, blank text, and empty lists and objects, even when JSON-encoded."""
     if isinstance(value, str):
-        return value.strip() not in ("", "[]", "{}")
+        return value.strip() not in ("", "[]", "{}") and not isinstance(value, MissingText)
     return value not in (None, [], {})
 
 
@@ -196,7 +196,7 @@ def load_row(text: str, *, plain: bool) -> Any:
     """Parses a row's JSON, and any messages that pandas wrote into its cells as Python source. See `load_json` for
     errors, and `data.plain_values` for `plain`."""
     if plain:
-        return DECODER.decode(text)
+        return read_marks(DECODER.decode(text), text)
     row = load_json(text)
     for name, cell in row.items() if isinstance(row, dict) else ():
         if isinstance(cell, str) and cell.startswith(("[{'", "{'")) and _PYTHON_MESSAGES.match(cell):
@@ -205,13 +205,12 @@ def load_row(text: str, *, plain: bool) -> Any:
 
 
 def _parse_python_messages(name: str, source: str) -> JsonValue:
-    literal = _MISSING_COMMA.sub(lambda gap: gap[1] or ",", source)
-    try:
-        value: JsonValue = json.loads(json.dumps(ast.literal_eval(literal)))
-    except (ValueError, SyntaxError, TypeError, MemoryError):
+    text = convert_to_json(source)
+    if text is None:
         if not source.endswith(("}]", "}")):  # prose that quotes some messages
             return source
         return UnusableText.of(source, f"{name} has messages as Python source. Save the rows as JSON Lines instead.")
+    value: JsonValue = json.loads(text)
     return value if is_messages(value) else source
 
 

@@ -2,6 +2,7 @@
 
 import io
 import json
+import re
 from collections.abc import Iterator
 from functools import partial
 from http.server import SimpleHTTPRequestHandler
@@ -12,7 +13,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
-from raylm.config.data import DataConfig, EvalSourceConfig, SourceConfig
+from raylm.config.data import SHEET_CHOICES, DataConfig, EvalSourceConfig, SourceConfig
 from raylm.config.evaluation import EvaluateConfig, TaskFile
 from raylm.config.generate import GenerateConfig
 from raylm.config.load import load_config
@@ -120,7 +121,8 @@ EXPECTED = {
 
 
 def test_every_setting_with_every_kind_of_source(root: str) -> None:
-    assert {"path", "weight", "sheet", "encoding", "image_folder", *dict(SETTINGS)} == SourceConfig.model_fields.keys()
+    others = {"path", "weight", "sheet", "encoding", "image_folder", *SHEET_CHOICES}
+    assert {*others, *dict(SETTINGS)} == SourceConfig.model_fields.keys()
     for kind in ["splits/train.jsonl"] if root.startswith("http") else EXPECTED:
         path = f"{root}/{kind}"
         assert read_letters(path) == "abcd", kind
@@ -237,33 +239,59 @@ def test_slices_count_the_rows_of_the_chosen_format(tmp_path: Path) -> None:
     assert read_letters(write(tmp_path, {"train.txt": "a\nb\nc\nd"}), format="lines", split="train[50%:]") == "cd"
 
 
-def test_accidental_splits_get_a_pattern_for_all_files(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    pattern = f"{tmp_path}/**/*.txt"
-    with pytest.raises(DataError) as refusal:
+def test_accidental_splits_get_a_pattern_for_all_files(tmp_path: Path) -> None:
+    with pytest.raises(DataError, match=re.escape(f"{tmp_path}/**/*.txt")):
         read(write(tmp_path, {"drug-testing.txt": "a", "hr.txt": "b"}))
-    assert pattern in str(refusal.value)
-    assert read_letters(write(tmp_path, {"safety-training.txt": "c"})) == "c"
-    assert read_letters(pattern) == "abc"
-    (warning,) = caplog.messages
-    assert "skips drug-testing.txt, hr.txt." in warning
-    assert pattern in warning
 
 
 @pytest.mark.parametrize(
-    ("wanted", "stray", "split"),
+    ("layout", "choices"),
     [
-        ("training_data/train.jsonl", "training_data/test.jsonl", None),
-        ("train_test_split/test.jsonl", "train_test_split/train.jsonl", "test"),
-        ("training_data_train.jsonl", "training_data_val.jsonl", None),
-        ("Train.jsonl", "Test.jsonl", "train"),
-        ("Train/a.jsonl", "Test/a.jsonl", None),
+        ({"billing.jsonl": "a", "returns.jsonl": "b", "staff-training.jsonl": "c"}, ["abc", "c"]),
+        ({"billing.parquet": "a", "training.jsonl": "b"}, ["ab", "b"]),
+        ({"drug-testing.txt": "a", "safety-training.txt": "b"}, ["ab", "b"]),
+        ({"sales/a.jsonl": "a", "training/b.jsonl": "b"}, ["ab", "b"]),
+        ({"FAQ.jsonl": "a", "Hours.jsonl": "b", "FAQ Test.jsonl": "c"}, ["ab", "abc"]),
+        ({"faq.jsonl": "ab", "faq.parquet": "ab", "more.jsonl": "c"}, ["abc", "abc", "aabbc"]),
     ],
 )
-def test_a_file_in_the_wrong_split_gets_a_warning(
-    wanted: str, stray: str, split: str | None, tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
-    assert sorted(read_letters(write(tmp_path, {wanted: "a", stray: "b"}), split=split)) == ["a", "b"]
-    assert f"named like another split: {stray}." in caplog.text
+def test_an_unclear_folder_offers_choices_that_work(tmp_path: Path, layout: dict[str, str], choices: list[str]) -> None:
+    with pytest.raises(DataError) as refusal:
+        read(write(tmp_path, layout))
+    configs = [load_config(DataConfig, {}, [f"train={value}"]) for value in re.findall("`(.*?)`", refusal.value.remedy)]
+    assert ["".join(sorted(row.row.text for row in iterate_rows(config.train))) for config in configs] == choices
+
+
+@pytest.mark.parametrize(
+    "names",
+    [
+        ["Train.jsonl", "Test.jsonl"],
+        ["Train.jsonl", "test.jsonl", "notes.jsonl"],
+        ["TRAIN/a.jsonl", "Test/a.jsonl"],
+        ["FAQ Training.jsonl", "FAQ Testing.jsonl"],
+        ["training_data/train.jsonl", "training_data/test.jsonl"],
+        ["train_test_split/train.jsonl", "train_test_split/test.jsonl"],
+        ["training_data_train.jsonl", "training_data_test.jsonl"],
+        ["alpaca_train.jsonl", "gsm_test.jsonl", "sample_submission.jsonl"],
+        ["support_training.jsonl", "test.jsonl"],
+    ],
+)
+def test_files_that_are_named_for_splits_need_no_choice(tmp_path: Path, names: list[str]) -> None:
+    folder = write(tmp_path, dict(zip(names, "abc", strict=False)))
+    assert [read_letters(folder, split=split) for split in (None, "train", "test")] == ["a", "a", "b"]
+
+
+@pytest.mark.parametrize(
+    "names", [["Billing.jsonl", "Staff Training.jsonl"], ["Billing.txt", "Eye Test.txt"], ["a.jsonl", "a.parquet"]]
+)
+def test_ordinary_folders_are_read_whole(tmp_path: Path, names: list[str]) -> None:
+    assert read_letters(write(tmp_path, dict(zip(names, "ab", strict=True)))) == "ab"
+
+
+def test_a_hub_dataset_needs_no_choice(hub: Any) -> None:
+    table = b"question,answer\nWhat?,NULL\n"
+    hub.commit({"billing.csv": table, "staff-training.csv": table})
+    assert values_of(read("hf://org/rows")) == [{"question": "What?", "answer": ""}]
 
 
 def test_slices_keep_their_positions_in_the_file(tmp_path: Path) -> None:

@@ -29,8 +29,19 @@ def read(text: str) -> dict[int, object]:
         (',FAQ,\n,Question,Answer\n,"a, b",c\n,d,\n', [3, 4]),
         ("faq;\nQuestion;Answer\na, b;c\nd;\n", [3, 4]),
         ("Question;Answer\na, b;c;;\nd;;;\n", [2, 3]),
+        ("FAQ export;2026-01-03\nAuthor;Ann\nQuestion;Answer\na, b;c\nd;\n", [4, 5]),
     ],
-    ids=["empty columns", "cleared rows", "margins", "title", "unpadded title", "indented", "lowercase", "padded rows"],
+    ids=[
+        "empty columns",
+        "cleared rows",
+        "margins",
+        "title",
+        "unpadded title",
+        "indented",
+        "lowercase",
+        "padded rows",
+        "date",
+    ],
 )
 def test_only_the_table_is_read(text: str, numbers: list[int]) -> None:
     assert read(text) == dict(zip(numbers, ROWS, strict=True))
@@ -44,6 +55,7 @@ def test_only_the_table_is_read(text: str, numbers: list[int]) -> None:
         ("text\na; b\nc; d\n", {"text": "a; b"}),
         ("Sentence\na; b\nc\n", {"Sentence": "a; b"}),
         ("Q,A\na;b;c,d\ne;f;g,h\n", {"Q": "a;b;c", "A": "d"}),
+        ("Word,Opposite\nquestion,answer\nup,down\n", {"Word": "question", "Opposite": "answer"}),
         ("Q,A\nHello, world,\na,b\n", "has 3 values for 2 columns."),
     ],
 )
@@ -72,6 +84,10 @@ def test_lines_inside_a_cell_do_not_choose_the_separator(separator: str, line: s
         ('Q\tA\na\t"if b:\n\tc"\n', [["a", "if b:\n\tc"]]),
         ('Q, A\n"a", "b, c"\nd, e\n', [["a", "b, c"], ["d", "e"]]),
         ('Q,A\n"a", "b, c"\n', [["a", "b, c"]]),
+        ('Q,A\na,"Dear Ann,\nThanks, Bob"\n', [["a", "Dear Ann,\nThanks, Bob"]]),
+        ('Q,A\na,"Price:\n1,200"\n', [["a", "Price:\n1,200"]]),
+        ('Q,A\na,"b\nc,d"\ne,"f, g"\n', [["a", "b\nc,d"], ["e", "f, g"]]),
+        ('"Q",A\na,"b\nc,d"\n', [["a", "b\nc,d"]]),
         ("Q,A\na, b\n", [["a", " b"]]),
         ('Q,A\na,b\n\ufeff"Q","A"\nc,d\nA,Q\nf,e\n', [["a", "b"], ["c", "d"], ["e", "f"]]),
     ],
@@ -81,7 +97,13 @@ def test_cells_are_what_their_author_sees(text: str, rows: list[list[str]]) -> N
 
 
 @pytest.mark.parametrize(
-    "text", ['Q,A\na,b\nc,"d\ne,f\n', 'Q,A\na,b\nc,"d\ne,f\ng,"h, i"\n', 'Q\tA\na\tb\n"c\td\ne"\tf\n']
+    "text",
+    [
+        'Q,A\na,b\nc,"d\ne,f\n',
+        'Q,A\na,b\nc,"d\ne,f\ng,"h, i"\n',
+        'Q\tA\na\tb\n"c\td\ne"\tf\n',
+        'Q,A\na,b\nc,"d\ne,f, or g\nh,20"\ni,j\n',
+    ],
 )
 def test_an_unclosed_quote_is_named_where_it_opens(text: str) -> None:
     with pytest.raises(TextError, match="line 3: a quote opens"):

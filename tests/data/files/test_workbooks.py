@@ -3,19 +3,20 @@
 import io
 import re
 import zipfile
-from datetime import date, datetime, timedelta
+from datetime import date, datetime, time, timedelta
 from pathlib import Path
 
 import pytest
 
 from raylm.config.data import DataConfig
+from raylm.config.load import load_config
 from raylm.data.detection.rows import FileRow
 from raylm.data.files.number_formats import format_shown
 from raylm.data.inspection.preview import preview_rows
 from raylm.errors import DataError
 from tests.data.remote_support import read, values_of
 from tests.data.support import open_train
-from tests.support.workbooks import build_workbook
+from tests.support.workbooks import build_workbook, build_xls
 
 SHEETS = {"Cover": [["Our FAQ"]], "Old": [["text"], ["a;b"]], "New": [["text"], ["c,d"]], "Empty": []}
 
@@ -64,6 +65,11 @@ ACCOUNTING = r'_("$"* #,##0.00_);_("$"* \(#,##0.00\);_("$"* "-"??_);_(@_)'
         (-24.5, ACCOUNTING, "$(24.50)"),
         (0.0, ACCOUNTING, "$-"),
         (datetime(2026, 3, 1, 9), "[$-409]mmm yyyy", "2026-03-01"),
+        (time(0, 3, 25), "mm:ss", "03:25"),
+        (time(0, 3), "mm:ss", "03:00"),
+        (time(0, 3), "h:mm:ss", "00:03:00"),
+        (time(9, 30), "h:mm", "09:30"),
+        (1234.5, "[$-409]General", "1234.5"),
         *((1234.5, code, None) for code in ("0.00E+00", "# ?/?", "0,", "000-0000", "[<10]0;0.0", ";;;")),
         (timedelta(hours=30), "[h]:mm", None),
     ],
@@ -127,10 +133,51 @@ def test_a_merged_cell_counts_for_each_row_with_content(tmp_path: Path) -> None:
     assert [row["topic"] for row in values_of(read(str(tmp_path / "a.xlsx")))] == ["Tides", "Tides", ""]
 
 
-def test_a_workbook_beside_its_export_gets_a_warning(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_workbook_beside_its_export_needs_a_choice(tmp_path: Path) -> None:
     (tmp_path / "faq.xlsx").write_bytes(build_workbook(SHEETS, hidden="Old"))
     for name in ("faq.csv", "faq2.csv"):
         (tmp_path / name).write_text("text\na\n")
-    assert len(read(str(tmp_path))) == 3
-    assert "faq.csv" in caplog.text
-    assert "faq2.csv" not in caplog.text
+    with pytest.raises(DataError, match=r"faq\.csv and faq\.xlsx seem to be the same table"):
+        read(str(tmp_path))
+
+
+@pytest.mark.parametrize("suffix", [".xlsx", ".xls"])
+def test_hidden_rows_need_a_choice(tmp_path: Path, suffix: str) -> None:
+    table = [["Our FAQ"], ["question", "answer"], *[["Why?", "Draft"]] * 60, ["Who?", "Ann"], ["When?", "Now"], []]
+    hidden = [*range(3, 63), 65]
+    file = tmp_path / f"a{suffix}"
+    file.write_bytes(build_xls(table, hidden) if suffix == ".xls" else build_workbook({"A": table}, hidden_rows=hidden))
+    with pytest.raises(DataError, match=r"60 rows hidden .*: 3, 4, ") as refusal:
+        open_train(DataConfig(train=str(file)), "unused")
+    config = load_config(DataConfig, {"train": str(file)}, refusal.value.overrides)
+    assert [row.line for row in open_train(config, "unused").read_rows()] == [63, 64]
+    assert len(read({"path": str(file), "hidden_rows": "keep"})) == 62
+
+
+def edit_part(content: bytes, name: str, old: bytes, new: bytes) -> bytes:
+    edited = io.BytesIO()
+    with zipfile.ZipFile(io.BytesIO(content)) as source, zipfile.ZipFile(edited, "w") as target:
+        for part in source.namelist():
+            text = source.read(part)
+            target.writestr(part, re.sub(old, new, text) if name in part else text)
+            assert name not in part or re.search(old, text)
+    return edited.getvalue()
+
+
+PAINTED = b"".join(b'<row r="%d"><c r="XFD%d" s="1"/></row>' % (row, row) for row in range(3, 2000))
+
+
+@pytest.mark.parametrize(
+    ("part", "old", "new"),
+    [
+        ("sheet1.xml", b"</sheetData>", PAINTED + b"</sheetData>"),
+        ("sheet1.xml", b' r="[A-Z]*[0-9]+"', b""),
+        ("styles.xml", b"<fills.*</fills>", b"<fills><fill/></fills>"),
+        ("styles.xml", b"<cellStyleXfs.*</cellStyleXfs>", b""),
+    ],
+    ids=["painted cells", "no positions", "empty fill", "no named styles"],
+)
+def test_workbooks_from_other_programs(tmp_path: Path, part: str, old: bytes, new: bytes) -> None:
+    content = build_workbook({"FAQ": [["question", "answer"], ["How much?", (0.15, "0%")]]})
+    (tmp_path / "a.xlsx").write_bytes(edit_part(content, part, old, new))
+    assert values_of(read(str(tmp_path / "a.xlsx"))) == [{"question": "How much?", "answer": "15%"}]
