@@ -146,7 +146,8 @@ def _follow_clear_names(splits: dict[str, list[str]], names: Sequence[str]) -> d
     clear = find_clear_splits(names)
     is_sharded = any(re.search(r"-\d{5}-of-\d{5}", name) for name in current)
     is_divided = "train" in clear.values() and len(set(clear.values())) > 1
-    if is_sharded or not is_divided or clear.items() <= current.items():
+    placed = {(name, split) for split, files in splits.items() for name in files if name in clear}
+    if is_sharded or not is_divided or placed == set(clear.items()):
         return splits
     assigned = current | clear
     corrected = {split: [name for name in names if assigned.get(name) == split] for split in _list_keywords()}

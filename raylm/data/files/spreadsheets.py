@@ -116,7 +116,7 @@ def _name_rows(rows: Iterator[tuple[int, list[str]]], header: list[str]) -> Iter
     for number, cells in rows:
         if sorted(filter(None, cells)) == names:  # the header of an appended file, maybe in another order
             header = cells + header[len(cells) :]
-        elif len(cells) < len(header):  # some programs leave out empty cells at the end
+        elif 1 < len(cells) < len(header):  # some programs leave out empty cells at the end
             absent = f"{PROBLEM_MARK}has {len(cells)} values for {len(header)} columns."
             yield number, _name_cells(cells + [absent if name.strip() else "" for name in header[len(cells) :]], header)
         else:
