@@ -106,6 +106,7 @@ class WrongType(RowProblem):
     """A value that doesn't have the expected type, such as `text`."""
 
     def __init__(self, key: str, value: object, expected: str, remedy: str = "") -> None:
+        remedy = remedy or _suggest_conversion(value)
         super().__init__(f"{key} is {describe_type(value)}, not {expected}.", remedy)
         self.args = (key, value, expected, remedy)  # for pickling
         self.key = key
@@ -145,6 +146,10 @@ class MissingText(str):
 
 class PythonText(str):
     """A cell with a list or dict as Python prints it."""
+
+
+def _suggest_conversion(value: object) -> str:
+    return "Set python_literals=json to read Python's lists." if isinstance(value, PythonText) else ""
 
 
 def strip_markup_ends(text: str) -> str:
@@ -348,7 +353,7 @@ def parse_tools(raw: JsonValue, key: str = "tools") -> list[Tool]:
         try:
             raw = DECODER.decode(raw)
         except ValueError:
-            raise RowProblem(f"{key} is text, but not valid JSON.") from None
+            raise RowProblem(f"{key} is text, but not valid JSON.", _suggest_conversion(raw)) from None
     if not isinstance(raw, list):
         raise WrongType(key, raw, "a list")
     tools: list[Tool] = []

@@ -85,7 +85,7 @@ def _refuse_merged_rows(records: Iterator[_Record], separator: str, num_columns:
     held: list[_Record] = []
     for record in records:
         _, taken, row = record
-        is_suspect = len(taken) > 1 and all(_is_row(text, separator, num_columns) for text in taken if text.strip())
+        is_suspect = len(taken) > 1 and _look_like_rows(taken, separator, num_columns)
         if row is None or (not is_suspect and re.search(f'(^|{re.escape(separator)})"', taken[0])):
             yield from chain(held, [record], records)
             return
@@ -99,6 +99,13 @@ def _refuse_merged_rows(records: Iterator[_Record], separator: str, num_columns:
         line, taken, _ = held[0]
         problem = f"line {line}: a quote opens here and would merge {len(taken)} lines that look like rows."
         raise TextError(f"{problem} {_CLOSE_QUOTE} If the lines really are one row, put a column's name in quotes.")
+
+
+def _look_like_rows(lines: Sequence[str], separator: str, num_columns: int) -> bool:
+    """Two lines often do by chance, so they need a quotation mark that may stand for inches."""
+    filled = [line for line in lines if line.strip()]
+    has_evidence = len(filled) > 2 or re.search(r'\d"', filled[-1]) is not None
+    return has_evidence and all(_is_row(line, separator, num_columns) for line in filled)
 
 
 def _is_row(line: str, separator: str, num_columns: int) -> bool:

@@ -4,7 +4,7 @@ import csv
 import re
 from collections import Counter
 from collections.abc import Iterator, Sequence
-from itertools import chain, islice
+from itertools import chain, islice, pairwise
 from typing import TextIO
 
 from raylm.data.column_names import read_name
@@ -24,7 +24,8 @@ _JUDGED_ROWS = 200
 _JUDGED_CHARS = 2**20
 """How much of a file determines what its columns hold."""
 _BARE_WORDS = NULL_WORDS | {"TRUE", "FALSE"}
-_NAME = re.compile(r"[^\W\d]\w*")
+_NAME = re.compile(r"[^\W\d]\w*( \w+){0,2}")
+_DATE = re.compile(r"\d{1,4}([-./])\d\d?\1\d{2,4}([ T][\d:]+)?")
 
 _NumberedRow = tuple[int, dict[str, str] | RowProblem]
 
@@ -154,11 +155,8 @@ def _count_titles(rows: Sequence[list[str]]) -> int:
 
     A title has a single cell, unless the names below it leave no doubt about the header.
     """
-    for position, cells in enumerate(rows[: min(_MAX_TITLES + 1, len(rows) - 1)]):
-        if _count_clear_parts(cells) > 1:
-            if position and _is_header_below(cells, rows[:position]):
-                return position
-            break
+    if position := _find_clear_header(rows):
+        return position
     filled = [_find_filled(cells) for cells in rows]
     wide_rows = [position for position, columns in enumerate(filled) if len(columns) > 1]
     if len(wide_rows) < max(2, len(rows) / 2):
@@ -171,17 +169,26 @@ def _count_titles(rows: Sequence[list[str]]) -> int:
     return 0 if is_column_name or follows_index else header
 
 
-def _count_clear_parts(cells: Sequence[str]) -> int:
-    meanings = (read_name(cell) for cell in cells if len(cell.split(maxsplit=3)) <= 3)
-    return len({meaning.part for meaning in meanings if meaning.is_clear})
+def _find_clear_header(rows: Sequence[list[str]]) -> int:
+    """Returns the position of a header with familiar names, or of one below a date. Returns 0 if there's none."""
+    texts = [[cell.strip() for cell in cells if cell.strip()] for cells in rows[: _MAX_TITLES + 2]]
+    title = texts[0] if texts else []
+    is_dated = any(map(_DATE.fullmatch, title))
+    for position, (names, below) in enumerate(pairwise(texts)):
+        if _are_familiar(names):
+            is_wide_title = len(title) >= len(names) and not is_dated
+            is_word_list = all(map(str.isidentifier, [*title, *below]))  # such as opposites
+            is_data = is_wide_title and (is_word_list or not all(map(str.isidentifier, names)))
+            return 0 if is_data else position
+    if is_dated and len(texts) > 2 and len(texts[1]) > 1 and not any(map(_DATE.fullmatch, texts[2])):
+        return int(all(map(str.isidentifier, texts[1])))
+    return 0
 
 
-def _is_header_below(cells: Sequence[str], above: Sequence[list[str]]) -> bool:
-    """Tells `question,answer` under a title and a date from the same words in a list of opposites."""
-    names = [cell.strip() for cell in cells if cell.strip()]
-    titles = [cell.strip() for cell in above[0] if cell.strip()]
-    may_be_header = len(titles) >= len(names) and all(map(_NAME.fullmatch, titles))
-    return not may_be_header and _count_clear_parts([name for name in names if _NAME.fullmatch(name)]) > 1
+def _are_familiar(names: Sequence[str]) -> bool:
+    """Returns whether cells name at least two parts of a conversation."""
+    meanings = [read_name(name) for name in names if _NAME.fullmatch(name)]
+    return len({meaning.part for meaning in meanings if meaning.is_clear}) > 1
 
 
 def _find_filled(cells: Sequence[str]) -> list[int]:
