@@ -176,10 +176,10 @@ def _find_clear_header(rows: Sequence[list[str]]) -> int:
     is_dated = any(map(_DATE.fullmatch, title))
     for position, (names, below) in enumerate(pairwise(texts)):
         if _are_familiar(names):
-            is_wide_title = len(title) >= len(names) and not is_dated
+            is_as_wide = len(title) >= len(names) and not is_dated
             is_word_list = all(map(str.isidentifier, [*title, *below]))  # such as opposites
-            is_data = is_wide_title and (is_word_list or not all(map(str.isidentifier, names)))
-            return 0 if is_data else position
+            may_be_header = len(title) > 2 or is_word_list or not all(map(str.isidentifier, names))
+            return 0 if (is_as_wide and may_be_header) or not all(map(_NAME.fullmatch, names)) else position
     if is_dated and len(texts) > 2 and len(texts[1]) > 1 and not any(map(_DATE.fullmatch, texts[2])):
         return int(all(map(str.isidentifier, texts[1])))
     return 0

@@ -11,6 +11,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 
+from raylm.data.column_names import CONTEXT, HISTORY, SYSTEM, TOOLS, read_name
 from raylm.data.schema import MISSING_MARK, PROBLEM_MARK, PYTHON_MARK
 from raylm.storage.csv_rows import QuotedCell
 
@@ -56,9 +57,10 @@ class CellReader:
         columns: dict[str, list[str]] = {}
         for row in rows:
             for name, cell in row.items():
+                cells = columns.setdefault(name, [])
                 if cell.strip() and cell not in NULL_WORDS and PROBLEM_MARK not in cell:
-                    columns.setdefault(name, []).append(cell)
-        labels = frozenset(name for name, cells in columns.items() if _are_labels(cells))
+                    cells.append(cell)
+        labels = frozenset(name for name, cells in columns.items() if _are_labels(name, cells))
         literals = frozenset(name for name, cells in columns.items() if _are_literals(cells))
         return cls(null_cells, python_literals, quotes_text, labels, literals)
 
@@ -101,8 +103,10 @@ def _convert_literal(name: str, cell: str) -> str:
     return convert_to_json(cell) or f"{cell}{PROBLEM_MARK}{problem}"
 
 
-def _are_labels(cells: Sequence[str]) -> bool:
+def _are_labels(name: str, cells: Sequence[str]) -> bool:
     """Returns whether most values are names, codes or JSON, rather than sentences or numbers."""
+    if not cells:  # a sorted file may start with one label, but an optional column may have nothing else
+        return read_name(name).part not in (SYSTEM, TOOLS, HISTORY, CONTEXT)
     num_others = sum(_is_sentence(cell) or bool(_NUMBER.fullmatch(cell)) for cell in cells)
     return 2 * num_others <= len(cells)
 

@@ -57,6 +57,7 @@ def test_only_the_table_is_read(text: str, numbers: list[int]) -> None:
         ("Q,A\na;b;c,d\ne;f;g,h\n", {"Q": "a;b;c", "A": "d"}),
         ("Word,Opposite\nquestion,answer\nup,down\n", {"Word": "question", "Opposite": "answer"}),
         ("Hi,2026-01-03\nYes,Monday\nNo,2026-01-05\n", {"Hi": "Yes", "2026-01-03": "Monday"}),
+        ("Post,Next,By\nquestion,answer,Ann\nHi there,b,c\n", {"Post": "question", "Next": "answer", "By": "Ann"}),
         ("Q,A\nHello, world,\na,b\n", "has 3 values for 2 columns."),
     ],
 )

@@ -66,6 +66,7 @@ def test_unclear_answers_need_a_choice(tmp_path: Path, answers: list[Any], setti
     "answers",
     [
         ["NA", "EMEA", "Latin America"],
+        ["NA"] * 300 + ["EU"],
         ["NA", "positive", "negative"],
         ["None", "N/A", SENTENCE],
         ["null", '{"city": "New York or San Jose."}'],
@@ -87,11 +88,13 @@ def test_quotes_tell_a_missing_label_from_a_region(tmp_path: Path) -> None:
     assert read_turns(file, "null_cells=empty") == [["Where?", "NA"], ["Where?", "EU"], ["NA", ""]]
 
 
-@pytest.mark.parametrize("name", ["a.csv", "quoted.csv", "a.xlsx"])
+@pytest.mark.parametrize(
+    ("name", "word"), [("a.csv", "NULL"), ("a.csv", "NA"), ("quoted.csv", "NULL"), ("a.xlsx", "NULL")]
+)
 @pytest.mark.parametrize("columns", [[], ["columns.prompt=instruction,input", "columns.response=output"]])
-def test_null_in_an_optional_column_is_empty(tmp_path: Path, name: str, columns: list[str]) -> None:
+def test_null_in_an_optional_column_is_empty(tmp_path: Path, name: str, word: str, columns: list[str]) -> None:
     optional = ["input", "system", "history", "tools", "context_notes"]
-    table = [["instruction", "output", *optional], ["When?", SENTENCE, *["NULL"] * len(optional)]]
+    table = [["instruction", "output", *optional], ["When?", SENTENCE, *[word] * len(optional)]]
     with open(tmp_path / name, "w", newline="") as file:
         csv.writer(file, quoting=csv.QUOTE_ALL if "quoted" in name else csv.QUOTE_MINIMAL).writerows(table)
     if name.endswith(".xlsx"):
