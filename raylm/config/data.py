@@ -240,10 +240,10 @@ class DataConfig(BaseConfig):
     """Whether to `skip` or `keep` the rows of an Excel sheet that are hidden, by a filter or by hand. Default: stop if
     there are any."""
     null_cells: NullCells = None
-    """Whether words for missing values, such as `NULL` and `NA`, are `empty` or `text` in CSV, TSV and Excel files.
+    """Whether words for missing values, such as `NULL` and `NA`, are `empty` or `text` in a CSV or Excel sheet.
     Default: empty in optional columns, and stop if a prompt or answer is one (docs/data.md#unclear-rows)."""
     python_literals: PythonLiterals = None
-    """Whether lists and dicts that pandas wrote to a CSV, TSV or Excel file become `json` or stay `text`. Default:
+    """Whether lists and dicts that pandas wrote to a CSV or Excel sheet become `json` or stay `text`. Default:
     stop if they're the answers."""
     train: TrainSources = Field(min_length=1)
     """Training datasets: a path, or a list of paths and mappings with `path`, `format`, `weight`, …"""
