@@ -81,6 +81,7 @@ CHANGES: list[Change] = [
     Widened("job", "request.format"),
     Added("evaluation report", "runs", was={}),
     # Format 17
+    Added("tracker", "status", was="finished"),
     Added("settings", "data.hidden_rows", was="keep"),
     Added("settings", "data.null_cells", was="text"),
     Added("settings", "data.python_literals", was="text"),
