@@ -13,6 +13,7 @@ import pyarrow as pa
 
 from raylm.config.data import DataConfig, SourceConfig
 from raylm.config.objective import PROMPTS, ObjectiveConfig
+from raylm.data.detection.choices import check_choices
 from raylm.data.detection.resolve import SourceFile, list_files, log_layouts
 from raylm.data.detection.rows import (
     FileRow,
@@ -226,7 +227,7 @@ def open_dataset(
     rules = use.value
     config = config or DataConfig.model_construct(train=tuple(sources))
     files = list_files(
-        sources,
+        [source.inherit_choices(dict(config)) for source in sources],  # a resumed run's choices are only in `config`
         setting,
         for_training=rules.for_training,
         by_line=rules.by_line,
@@ -236,6 +237,7 @@ def open_dataset(
         checks_columns=config.check_columns and use is not Use.CORPUS,
         plain=config.plain_values,
     )
+    check_choices(files, config.role_map, uses_answers=use in (Use.EXAMPLES, Use.CONVERSION))
     if rules.column_syntax or len(config.train) + len(config.eval) > 1:
         syntax = rules.column_syntax or f"`{{overrides}}` if all datasets have these columns, or else {_OWN_COLUMNS}"
         files = [replace(file, column_syntax=syntax) for file in files]

@@ -11,7 +11,7 @@ from functools import cache, lru_cache
 from itertools import islice, pairwise
 from typing import Any
 
-from raylm.config.data import SourceConfig
+from raylm.config.data import SHEET_CHOICES, SourceConfig
 from raylm.data.detection.columns import (
     Rows,
     collect_values,
@@ -156,7 +156,7 @@ class SourceFile:
         """Returns the values that determine the rows of the file, for fingerprints."""
         settings = asdict(replace(self, weight=1.0))
         del settings["column_syntax"], settings["is_sampled"], settings["checked_columns"]
-        for name in ("encoding", "plain"):  # stored digests from before these options must still match
+        for name in ("encoding", "plain", *SHEET_CHOICES):  # stored digests from before these options must still match
             if not settings["options"][name]:
                 del settings["options"][name]
         return settings

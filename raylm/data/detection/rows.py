@@ -17,7 +17,9 @@ from raylm.data.formats.content import load_row
 from raylm.data.formats.parse import ParsedRow, choose_format, parse_row
 from raylm.data.formats.preference_pairs import classify_row
 from raylm.data.formats.reasoning import split_reasoning
+from raylm.data.formats.unclear_answers import check_answers
 from raylm.data.problems import DropReason, RowProblem, UnusedRow, as_row_problem, list_bad_rows
+from raylm.data.schema import PROBLEM_MARK
 from raylm.errors import DataError
 
 
@@ -133,6 +135,8 @@ def parse_text(text: str, declared_format: str, file: SourceFile, role_map: Mapp
     if format_name == "auto" and not file.columns and isinstance(instance, dict):
         instance = _convert_generated_row(instance)
     row = parse_row(instance, format_name, role_map, file.columns, file.aliases)
+    if PROBLEM_MARK in text:
+        check_answers(row, instance)
     file.check_late_content(row, instance)
     return file.resolve_images(row)
 

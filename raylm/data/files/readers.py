@@ -20,9 +20,10 @@ from typing import IO, TYPE_CHECKING, Any, AnyStr, BinaryIO, TextIO
 from raylm.data.files.documents import cut_blocks, hash_block
 from raylm.data.files.listing import Listing, expand_path, open_bytes
 from raylm.data.files.nested_rows import find_rows_key, locate_value, split_examples
+from raylm.data.files.sheet_details import MAX_UNPACKED_BYTES
 from raylm.data.files.spreadsheets import read_sheet
 from raylm.data.files.table_rows import JSON_COLUMN, convert_row, dump_row, iterate_table
-from raylm.data.files.workbooks import MAX_UNPACKED_BYTES, export_sheet
+from raylm.data.files.workbooks import export_sheet
 from raylm.data.problems import RowProblem
 from raylm.errors import DataError, suggest_name
 from raylm.storage.arrow_tables import PICKLES_PROBLEM, has_pickles
@@ -100,6 +101,9 @@ class ReadOptions:
     encoding: str | None = None
     plain: bool = False
     """`data.plain_values`."""
+    hidden_rows: str | None = None
+    null_cells: str | None = None
+    python_literals: str | None = None
 
 
 def find_readable_files(path: str, setting: str, *, revision: str | None = None) -> Listing:
@@ -276,7 +280,7 @@ def _read_spreadsheet(path: str, options: ReadOptions) -> Iterator[RawRow]:
     if get_suffix(path) in WORKBOOK_SUFFIXES:
         with open_bytes(path) as packed:
             content = packed.read(MAX_UNPACKED_BYTES + 1)
-        text: TextIO = export_sheet(content, options.sheet, plain=options.plain)
+        text: TextIO = export_sheet(content, options.sheet, plain=options.plain, hidden_rows=options.hidden_rows)
         separators = ","
     else:
         stream, encoding, start = _open_text(path, options)
@@ -284,7 +288,8 @@ def _read_spreadsheet(path: str, options: ReadOptions) -> Iterator[RawRow]:
         separators = "\t" if get_suffix(path) == ".tsv" and not is_misnamed else ",;\t|"
         text = decode_stream(stream, encoding, newline="")
     with text:
-        for index, (number, row) in enumerate(read_sheet(text, separators)):
+        rows = read_sheet(text, separators, null_cells=options.null_cells, python_literals=options.python_literals)
+        for index, (number, row) in enumerate(rows):
             if isinstance(row, RowProblem):
                 yield RawRow(index, number, None, str(row))
             else:

@@ -10,7 +10,7 @@ from raylm.data.formats.content import format_completion, has_value, is_messages
 from raylm.data.formats.images import PLACEHOLDER
 from raylm.data.formats.nested_values import find_column, has_column, list_prefixes, lists_items, read_column
 from raylm.data.problems import LayoutProblem, RowProblem, as_utf8
-from raylm.data.schema import MESSAGE_KEYS, WrongType, describe_type, format_as_text, parse_if_json
+from raylm.data.schema import MESSAGE_KEYS, MissingText, WrongType, describe_type, format_as_text, parse_if_json
 
 Columns = Mapping[str, str | tuple[str, ...]]
 """Key in the format -> column in the data, or columns that are joined. An empty list leaves out the column that
@@ -154,6 +154,7 @@ def _apply_columns(instance: dict[str, Any], columns: Columns) -> dict[str, Any]
         elif not isinstance(names, str):
             present = [_read_value(instance, key, name) for name in names if has_column(instance, name)]
             values = [value for value in present if value not in (None, "", [])]
+            values = [value for value in values if not isinstance(value, MissingText)]
             if key in COMPLETION_KEYS and len(names) == 1:
                 values = [format_completion(value, key) for value in values]
             row[key] = _join(key, values)

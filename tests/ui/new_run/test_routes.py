@@ -147,7 +147,7 @@ def test_broken_rows_are_listed_and_can_be_skipped(api: Api) -> None:
 
 
 def test_rows_that_a_stray_quote_merges_get_a_warning(api: Api) -> None:
-    file_id = api.upload('prompt,response\na,b\n"c,d\ne,f\ng,h\nIs it 12",Yes\n', "a.csv")
+    file_id = api.upload('prompt,response\na,"b, c"\n"c,d\ne,f\ng,h\nIs it 12",Yes\n', "a.csv")
     assert "Row 3 has a cell" in api.http.get(f"/views/new/rows?file={file_id}").text
 
 
