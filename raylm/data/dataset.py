@@ -3,6 +3,7 @@
 Training, preview, stats, plan, evaluate and generate all start here, so they see the same rows.
 """
 
+import logging
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, fields, replace
 from enum import Enum
@@ -13,6 +14,8 @@ import pyarrow as pa
 
 from raylm.config.data import DataConfig, SourceConfig
 from raylm.config.objective import PROMPTS, ObjectiveConfig
+from raylm.data.copies.columns import RowReader
+from raylm.data.copies.places import locate_caches
 from raylm.data.detection.resolve import SourceFile, list_files, log_layouts
 from raylm.data.detection.rows import (
     FileRow,
@@ -25,16 +28,19 @@ from raylm.data.detection.rows import (
 )
 from raylm.data.detection.typed_values import warn_about_typed_values
 from raylm.data.files.readers import RawRow, read_rows
-from raylm.data.formats.parse import ParsedRow
+from raylm.data.formats.parse import ParsedRow, describe_column
 from raylm.data.prompts import PromptOptions, PromptUse, check_prompt_columns
-from raylm.data.snapshots.folders import read_typed_values, reject_incomplete_snapshot
+from raylm.data.snapshots.folders import read_typed_values, read_unused_columns, reject_incomplete_snapshot
 from raylm.data.tokenization.prompt_reader import PromptReader
 from raylm.data.tokenization.raw_tables import RAW_SCHEMA, build_raw_table, read_files, read_searched_rows
 from raylm.data.tokenization.row_tokenizer import RowTokenizer
 from raylm.data.tokenization.source import TokenizerSource
+from raylm.errors import DataError, join_names
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
+
+logger = logging.getLogger(__name__)
 
 _OWN_COLUMNS = "`{{path: PATH, columns: {mapping}}}` for this dataset"
 
@@ -77,6 +83,8 @@ class FileDataset:
         setting: Such as `data.train`, for messages.
         model: None if the rows aren't tokenized here.
         prompts: Set if the rows are tokenized as prompts, without their completions.
+        reward_columns: The columns that a prompt's rewards, environment or agent can read. None means all.
+        storage_path: Where a cache may be shared. See `locate_caches`.
     """
 
     files: tuple[SourceFile, ...]
@@ -85,6 +93,8 @@ class FileDataset:
     setting: str = "data.train"
     model: TokenizerSource | None = None
     prompts: PromptOptions | None = None
+    reward_columns: frozenset[str] | None = None
+    storage_path: str | None = None
 
     def with_settings(self, **settings: Any) -> "FileDataset":
         """Returns a copy with other `data` settings, which aren't validated."""
@@ -96,6 +106,14 @@ class FileDataset:
         if "tokenizer" in vars(self) and copy.model == self.model:
             vars(copy)["tokenizer"] = self.tokenizer
         return copy
+
+    def make_reader(self, file: int) -> RowReader:
+        """Returns how a file is read, which decides the columns of its copies."""
+        return RowReader(self.files[file], self.config, self.prompts.use if self.prompts else None, self.reward_columns)
+
+    def locate_caches(self) -> tuple[str | None, ...]:
+        """Returns where each file's rows and tokens are cached, or None where they aren't."""
+        return locate_caches([file.path for file in self.files], self.config.cache, self.storage_path)
 
     def log_layouts(self) -> None:
         """Logs which columns were chosen, and how text files are read."""
@@ -120,6 +138,19 @@ class FileDataset:
                 if typed := read_typed_values(source.path):
                     file = next(file for file in self.files if file.source == number)
                     warn_about_typed_values(f"{self.setting}.{number}", typed, file, self.config.role_map)
+
+    def check_snapshots(self) -> None:
+        """Warns about the columns that snapshots have left out, or raises DataError if a reward now names one."""
+        for number, source in enumerate(self.sources):
+            unused = read_unused_columns(source.path)
+            where = f"{self.setting}.{number}"
+            if needed := sorted(set(unused).intersection(self.reward_columns or ())):
+                problem = f"was saved without {join_names(map(describe_column, needed))}, which no reward used then."
+                raise DataError(where, problem, "Restore the rewards, or pass the rows to a new run.")
+            if unused:
+                logger.warning(
+                    "%s: not used for training, or saved: %s", where, join_names(map(describe_column, unused))
+                )
 
     def check_template(self) -> None:
         """Loads the tokenizer and its chat template, and raises DataError or ModelError if they can't be used."""

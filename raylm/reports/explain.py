@@ -167,7 +167,7 @@ def _read_spans(run: RunDir, config: TrainConfig, paths: Sequence[str], rows: np
 def _has_same_text(trained: TrainingRows, recorded: Sequence[DatasetRecord]) -> bool:
     dataset = trained.dataset
     with tempfile.TemporaryDirectory() as scratch:  # a stranger's run mustn't choose where the rows are copied
-        source = PieceSource(dataset.files, dataset.config.replace({"cache": False}), Path(scratch))
+        source = PieceSource.open(dataset.with_settings(cache=False), Path(scratch))
         pieces = source.list_pieces(may_use_ray=False, kept=trained.kept)
     return all(
         index in trained.digests or source.digest_source(pieces, index).startswith(one.digest or "?")

@@ -18,6 +18,7 @@ from pathlib import Path
 import pyarrow as pa
 
 from raylm.config.train import TrainConfig
+from raylm.data.copies.places import is_in_bucket
 from raylm.data.dataset import FileDataset, Use, open_dataset
 from raylm.data.detection.resolve import SourceFile, name_files
 from raylm.data.detection.rows import parse_raw_row
@@ -37,7 +38,7 @@ from raylm.runs.run_dir import RunDir
 from raylm.runs.storage import check_ownership
 from raylm.runs.untrusted import check_locations
 from raylm.storage.arrow_tables import decode_table, encode_table
-from raylm.storage.filesystem import get_scheme, with_key
+from raylm.storage.filesystem import get_scheme
 from raylm.storage.hub_files import HUB_SCHEME
 from raylm.storage.paths import move_file
 from raylm.storage.remote_path import RemotePath
@@ -153,7 +154,7 @@ def _may_copy(path: str, run: RunDir) -> bool:
     """Returns whether a file can change, and its copy would have no new readers. In a folder, only the run's owner can
     read the copy. In a bucket, it can't be made private, so the file has to be there already."""
     if run.uri:
-        return bool(get_scheme(path)) and with_key(path, "") == with_key(run.uri, "")
+        return is_in_bucket(path, run.uri)
     return get_scheme(path) != HUB_SCHEME  # runs pin its commit
 
 
@@ -162,7 +163,10 @@ def _parse_pieces(dataset: WindowedDataset, pieces: Sequence[DataPiece]) -> Iter
     base = dataset.base
     for piece, content in dataset.piece_source.read_pieces(pieces):
         file = base.files[piece.file]
-        for values in parse_piece(piece, content).drop_columns("file").to_pylist():
+        rows = parse_piece(piece, content)
+        if base.prompts:  # otherwise, parsing leaves out the unused columns
+            rows = dataset.piece_source.drop_unused_columns(rows)
+        for values in rows.drop_columns("file").to_pylist():
             raw = RawRow(**values)
             if base.prompts:
                 row = parse_compared_row(raw, file, base.config.role_map)

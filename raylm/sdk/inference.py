@@ -253,7 +253,8 @@ def evaluate(
     from raylm.evaluation.run import check_evaluation, run_evaluation
 
     loaded.check_without_rows(check_evaluation)
-    with snapshot_for_results(loaded, f"{locate_work_folder(loaded.config.output)}/results", is_shared=True) as saved:
+    results = locate_work_folder(loaded.config.output) / "results"
+    with snapshot_for_results(loaded, results, is_shared=True, is_temporary=True) as saved:
         return run_evaluation(saved)
 
 

@@ -6,7 +6,6 @@ no manifest, so several runs can write at once. raylm can rebuild anything in th
 
 import hashlib
 import logging
-import os
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -14,7 +13,7 @@ from pathlib import Path
 from raylm.cluster.ray_jobs import exclude_from_uploads
 from raylm.errors import DataError
 from raylm.storage.files import get_user_cache
-from raylm.storage.filesystem import as_os_error, format_path, get_scheme, join_url, resolve_location
+from raylm.storage.filesystem import as_os_error, format_path, resolve_location
 from raylm.storage.paths import AnyPath, delete_path, list_names, parse_path, write_file
 
 logger = logging.getLogger(__name__)
@@ -90,18 +89,6 @@ class Cache:
 
     def _open(self) -> AnyPath:
         return parse_path(self.root) / self.key
-
-
-def choose_cache(setting: bool | str, storage_path: str | None) -> bool | str:
-    """Returns a run's `data.cache`, where true becomes a folder in any `storage_path`.
-
-    Rows are copied there, so only pass locations that the user chose to write to, and never a stored run's.
-    """
-    if setting is not True or not storage_path:
-        return setting
-    if get_scheme(storage_path):
-        return join_url(storage_path, CACHE_FOLDER)
-    return os.path.join(storage_path, f"{CACHE_FOLDER}-{os.getuid()}")  # one user can't write to another's folder
 
 
 def resolve_cache_root(setting: bool | str) -> str | None:

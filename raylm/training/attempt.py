@@ -168,7 +168,7 @@ def begin_attempt(run: OpenRun, data: PreparedData, layout: Layout, resources: R
 
     requested = run.resolved.requested
     with check_before_writes(lambda: check_ownership(run.dir)):
-        begin_run(config.restore_auto(requested).replace({"data.cache": requested.data.cache}), run.dir)
+        begin_run(config.restore_auto(requested), run.dir)
     append_attempt(run.dir.path, attempt)
     _clear_outdated_windows(job, len(data.dataset.windows))
     write_piece_list(run.dir, data.dataset)
@@ -311,7 +311,7 @@ def _make_job(
         start_time=run.start_time,
         resources=resources,
         attempts=(*run.resume_point.history, replace(attempt, files=())),
-        reference_caches=make_reference_caches(config, run.dir),
+        reference_caches=make_reference_caches(config, run.dir, data.dataset.piece_source.cache_roots),
     )
 
 

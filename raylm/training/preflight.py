@@ -41,4 +41,4 @@ def check_planned_run(config: TrainConfig) -> ResolvedRun:
     check_run_dir(config.replace({"run.overwrite": True}))
     resolved = resolve_with_tokenizer(resolve(config, needs_weights=False))
     # The cache stays on this machine, which may be a laptop that can't write to `storage_path`.
-    return replace(resolved, config=resolved.config.replace({"data.cache": config.data.cache}))
+    return replace(resolved, shares_cache=False)

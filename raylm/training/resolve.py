@@ -16,7 +16,7 @@ from itertools import groupby
 from pathlib import Path
 
 from raylm.config.base import Mark
-from raylm.config.data import AUTO_CHUNK_LEN, AUTO_SEQ_LEN
+from raylm.config.data import AUTO_CHUNK_LEN, AUTO_SEQ_LEN, SourceConfig
 from raylm.config.deepspeed import check_deepspeed_json
 from raylm.config.engine import make_engine_paths_absolute
 from raylm.config.names import map_marked, read_marked
@@ -51,13 +51,13 @@ from raylm.runs.parents import use_links, warn_if_parent_changed
 from raylm.runs.resolve import resolve_model, resolve_models
 from raylm.runs.run_dir import locate_run
 from raylm.storage.absolute_paths import make_path_absolute, make_yaml_absolute
-from raylm.storage.cache import choose_cache
 from raylm.storage.filesystem import get_scheme, resolve_location
 from raylm.storage.paths import parse_path
 from raylm.trainer.callbacks.load import load_callback
 from raylm.training.resume.fingerprint import digest_code
 from raylm.training.resume.pins import HubPins
 from raylm.training.resume.point import find_origin, find_resumed_attempt
+from raylm.user_code.arguments import may_read_kwargs
 from raylm.user_code.imports import load_function
 
 logger = logging.getLogger(__name__)
@@ -86,6 +86,8 @@ class ResolvedRun:
     """Whether `data.max_seq_len` is chosen for the data, in `resolve_with_tokenizer`. A resumed run's isn't."""
     agent_ignores_columns: bool = False
     """Whether `rollout.environment` ignores the rows' columns. Set by `resolve_with_tokenizer`, which imports it."""
+    shares_cache: bool = True
+    """Whether to use the cache in `run.storage_path`, for the files that may be there."""
 
     @property
     def aliases(self) -> list[Mapping[str, str]]:
@@ -120,13 +122,26 @@ class ResolvedRun:
 
     def open_train(self, prompts: PromptOptions | None = None) -> FileDataset:
         """Returns `data.train` with its pinned files. With `prompts`, its rows are read as prompts."""
-        data = self.config.data
-        return FileDataset(self.train_files, data, data.train, "data.train", self.tokenizer, prompts)
+        return self._open(self.train_files, self.config.data.train, "data.train", prompts)
 
     def open_eval(self, prompts: PromptOptions | None = None) -> FileDataset:
         """Returns `data.eval` in the same way."""
-        data = self.config.data
-        return FileDataset(self.eval_files, data, data.eval, "data.eval", self.tokenizer, prompts)
+        return self._open(self.eval_files, self.config.data.eval, "data.eval", prompts)
+
+    def _open(
+        self,
+        files: tuple[SourceFile, ...],
+        sources: tuple[SourceConfig, ...],
+        setting: str,
+        prompts: PromptOptions | None,
+    ) -> FileDataset:
+        config = self.config
+        reward_columns = prompts.use.reward_columns if prompts else None
+        if prompts and prompts.use.has_kwargs and config.rollout:
+            functions = [load_function(source.path) for source in config.rollout.rewards if source.is_function]
+            reward_columns = None if any(map(may_read_kwargs, functions)) else reward_columns
+        storage_path = config.run.storage_path if self.shares_cache else None
+        return FileDataset(files, config.data, sources, setting, self.tokenizer, prompts, reward_columns, storage_path)
 
 
 def resolve(
@@ -141,7 +156,6 @@ def resolve(
     Raises:
         RaylmError: The settings, model or data can't be used.
     """
-    cache = choose_cache(config.data.cache, config.run.storage_path)
     config = make_paths_absolute(config)
     check_settings(config)
     requested = config
@@ -155,7 +169,8 @@ def resolve(
     config = _inherit_columns(config, pins)
     train = pins.open_dataset(config.data.train, "data.train", config)
     validation = pins.open_dataset(config.data.eval, "data.eval", config)
-    config = config.replace({"data.train": train.sources, "data.eval": validation.sources, "data.cache": cache})
+    config = config.replace({"data.train": train.sources, "data.eval": validation.sources})
+    config = config.replace({"data.cache": requested.data.cache})  # a stored run mustn't choose where rows are copied
     check_optimizer_use(config)
     for path in filter(None, (config.model.path, config.objective.teacher)):
         locate_model(path, needs_weights=needs_weights)
@@ -270,13 +285,12 @@ def resolve_data(
     from raylm.training.checks.end_tokens import resolve_end_token
 
     pins = HubPins({})
-    config = config.replace({"data.cache": choose_cache(config.data.cache, config.run.storage_path)})
     config = _inherit_columns(make_inputs_absolute(config), pins)
     dataset = pins.open_dataset(config.data.train, "data.train", config)
     config = config.replace({"model.revision": resolve_commit(config.model.path, config.model.revision)})
     config, tokenizer = _locate_tokenizer(config, needs_weights=False)
     check_image_options(config.model)
-    dataset = dataset.copy_with(model=tokenizer)
+    dataset = dataset.copy_with(model=tokenizer, storage_path=config.run.storage_path)
     config = resolve_end_token(config, dataset)
     config = resolve_thinking(config, dataset, searched_rows)
     validation = dataset.copy_with(files=())

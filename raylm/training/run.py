@@ -174,6 +174,8 @@ def _hold_checked_node(run: OpenRun, resources: Resources) -> Iterator[Resources
 def _check_and_resolve(loaded: LoadedConfig[TrainConfig]) -> ResolvedRun:
     """Saves Python datasets with the run, and pins its paths, files and Hub commits."""
     logger.info("preparing to train %s", hide_secrets(loaded.config.model.path))
-    loaded.check_without_rows(check_run)
+    checked = loaded.check_without_rows(check_run)
     check_destination(loaded.config)
-    return resolve(snapshot_into_run(loaded))
+    ignores_columns = bool(checked and checked.agent_ignores_columns)
+    saved = snapshot_into_run(loaded, lambda config: [replace(resolve(config), agent_ignores_columns=ignores_columns)])
+    return resolve(saved)

@@ -30,6 +30,8 @@ from raylm.storage.locks import is_locked, work_folder
 from raylm.storage.paths import list_names
 from raylm.storage.urls import hide_secrets
 from raylm.training.checks.cluster import check_trial_nodes
+from raylm.training.resolve import ResolvedRun
+from raylm.training.snapshots import list_readers
 from raylm.tuning.resources import (
     count_local_cpus,
     find_driver_node,
@@ -132,7 +134,11 @@ def snapshot_into_sweep(loaded: LoadedConfig[SweepConfig], source: str = "") -> 
         yield config
         return
     sweep_dir = _locate_new_sweep(config)
-    loaded.check_without_rows(lambda checked: _check(checked, sweep_dir, source))
+
+    def resolve_trials(checked: SweepConfig) -> list[ResolvedRun]:
+        return [run for _, run in _check(checked, sweep_dir, source)[1]]
+
+    loaded.check_without_rows(resolve_trials)
     folder = RunDir(sweep_dir.path, uri=sweep_dir.uri).snapshots
     max_rows = None
     if config.space.keys().isdisjoint(("data.max_rows", "data.sample")):
@@ -146,7 +152,10 @@ def snapshot_into_sweep(loaded: LoadedConfig[SweepConfig], source: str = "") -> 
         with sweep_dir.open():
             for data_object in loaded.objects:
                 if data_object.setting not in replaced_settings:
-                    paths[data_object] = folder.save_object(data_object, max_rows=max_rows).path
+                    find_readers = partial(list_readers, loaded, data_object, resolve_trials)
+                    paths[data_object] = folder.save_object(
+                        data_object, max_rows=max_rows, find_readers=find_readers
+                    ).path
         yield loaded.with_paths(paths)
     finally:
         # Delete unused snapshots, left by a start that failed its checks or by a sweep that never ran a trial.

@@ -122,7 +122,7 @@ def make_data_config(folder: Path, train: Any, **options: Any) -> DataConfig:
 def make_piece_source(folder: Path, train: Any, **options: Any) -> PieceSource:
     """Returns the source of small pieces, with its cache and its scratch folder in `folder`."""
     config = make_data_config(folder, train, **{"piece_bytes": 256, **options})
-    return PieceSource(tuple(list_files(config.train)), config, folder / "scratch")
+    return PieceSource.open(FileDataset(tuple(list_files(config.train)), config), folder / "scratch")
 
 
 def open_windows(model: Path, folder: Path, train: Any, **options: Any) -> WindowedDataset:

@@ -211,5 +211,5 @@ def test_the_planner_traces_the_same_layers(tiny_model_dir: Path) -> None:
 
 def test_reference_log_probs_are_not_shared_between_roundings(tiny_model_dir: Path, tmp_path: Path) -> None:
     configs = [make_config(tiny_model_dir, tmp_path, "objective.name=dpo", *more) for more in ([], [PLAIN])]
-    fast, plain = (make_reference_caches(config, RunDir(tmp_path))[0].key for config in configs)
+    fast, plain = (make_reference_caches(config, RunDir(tmp_path), [None])[0].key for config in configs)
     assert fast != plain

@@ -42,6 +42,7 @@ DATA_STAGES = [
     ("detection",),
     ("templates",),
     ("prompts",),
+    ("copies",),
     ("snapshots",),
     ("tokenization",),
     ("dataset",),

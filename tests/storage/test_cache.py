@@ -7,9 +7,8 @@ from typing import Any
 
 import pytest
 
-from raylm.config.shared import RunConfig
 from raylm.errors import DataError
-from raylm.storage.cache import Cache, choose_cache, resolve_cache_root
+from raylm.storage.cache import Cache, resolve_cache_root
 from raylm.storage.paths import AnyPath, to_location
 from tests.data.remote_support import SECRET
 from tests.data.support import at_once
@@ -111,19 +110,3 @@ def test_a_cache_that_cannot_be(
     monkeypatch.setenv("AWS_ENDPOINT_URL", "http://127.0.0.1:9")
     with pytest.raises(DataError, match="cannot be used for the cache"):
         Cache("s3://data/x", "key").create()
-
-
-@pytest.mark.parametrize(
-    ("setting", "run", "expected"),
-    [
-        (True, {"output": "/runs/a"}, True),
-        (True, {"storage_path": "/runs"}, f"/runs/.raylm-cache-{os.getuid()}"),
-        (True, {"storage_path": "gs://bucket"}, "gs://bucket/.raylm-cache"),
-        (True, {"output": "s3://bucket/a"}, "s3://bucket/.raylm-cache"),
-        (True, {"output": "s3://bucket/runs/a/?region=r"}, "s3://bucket/runs/.raylm-cache?region=r"),
-        (False, {"output": "s3://bucket/a"}, False),
-        ("/fast", {"storage_path": "s3://bucket"}, "/fast"),
-    ],
-)
-def test_the_default_cache_follows_the_storage(setting: bool | str, run: dict[str, str], expected: bool | str) -> None:
-    assert choose_cache(setting, RunConfig(**run).storage_path) == expected

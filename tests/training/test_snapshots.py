@@ -40,7 +40,7 @@ def stream(texts: Iterable[str]) -> Any:
 def start(run_dir: Path | str, data: Any, overrides: Any = (), *, is_refused: bool = False) -> str:
     """Leaves the files of a run that has taken a step, and returns the texts that it has read."""
     settings = {"model.path": "m", "data.train": data, "run.output": str(run_dir)}
-    config = make_paths_absolute(snapshot_into_run(load_with_objects(TrainConfig, settings, overrides)))
+    config = make_paths_absolute(snapshot_into_run(load_with_objects(TrainConfig, settings, overrides), lambda _: []))
     with open_run_dir(config) as run:
         if is_refused:
             raise DataError("a row", "is bad.")

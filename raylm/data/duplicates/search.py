@@ -185,7 +185,7 @@ def open_texts(
         tempfile.TemporaryDirectory(prefix="raylm-rows-") as scratch,
         connect_when_needed(address),
     ):
-        source = PieceSource(dataset.files, dataset.config, Path(scratch))
+        source = PieceSource.open(dataset, Path(scratch))
         yield DatasetTexts(source, source.list_pieces(kept=kept))
 
 

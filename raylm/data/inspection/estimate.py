@@ -96,7 +96,7 @@ def estimate_dataset(dataset: FileDataset, *, is_validation: bool = False) -> Da
         is_whole = has_all_files and len(windowed.windows) == 1 and WindowReader(windowed, "raylm-plan").is_quick(0)
         if windowed.pieces and not is_whole:
             sample = sample_rows(windowed.pieces, files, max_rows=SAMPLE_ROWS, max_bytes=config.piece_bytes)
-            windowed = replace(windowed, windows=[sample, []], cache=None)
+            windowed = replace(windowed, windows=[sample, []], caches={})
         reader = WindowReader(windowed, "raylm-plan")
         table, report = reader.read(0)
     max_bad_ratio = config.max_bad_ratio if is_whole else 1

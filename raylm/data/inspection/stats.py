@@ -111,7 +111,8 @@ def compute_data_stats(
 
 def _open_validation(dataset: FileDataset) -> FileDataset:
     use = Use.PROMPTS if dataset.prompts else Use.EXAMPLES
-    return open_dataset(dataset.config.eval, use, "data.eval", config=dataset.config, model=dataset.model)
+    validation = open_dataset(dataset.config.eval, use, "data.eval", config=dataset.config, model=dataset.model)
+    return validation.copy_with(storage_path=dataset.storage_path)
 
 
 def _read_metadata(dataset: FileDataset, show_progress: ShowProgress) -> pa.Table:

@@ -11,7 +11,7 @@ import tempfile
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any, Generic
+from typing import Any, Generic, TypeVar
 
 from raylm.cluster.connection import refuse_ray_client
 from raylm.config.base import BaseConfig, ConfigT, map_texts
@@ -21,6 +21,8 @@ from raylm.config.names import find_field, find_section_class, qualify_name
 from raylm.config.sweep import SweepConfig
 from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError, join_names
+
+T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -85,16 +87,18 @@ class LoadedConfig(Generic[ConfigT]):
         config: ConfigT = map_texts(self.config, lambda text: by_placeholder.get(text, text))
         return config
 
-    def check_without_rows(self, check: Callable[[ConfigT], object]) -> None:
+    def check_without_rows(self, check: Callable[[ConfigT], T]) -> T | None:
         """Runs a command's checks early with an empty file standing in for each object, since saving can take hours.
         Without objects it does nothing, because the command runs the same checks at startup."""
-        if not self.objects:
-            return
+        return self.check_with_files(check, {}) if self.objects else None
+
+    def check_with_files(self, check: Callable[[ConfigT], T], files: Mapping[DataObject, str]) -> T:
+        """Runs a check with these files in place of some objects, and an empty file in place of each other one."""
         with tempfile.TemporaryDirectory(prefix="raylm-check-") as folder:
             paths = {data_object: f"{folder}/{data_object.where}.jsonl" for data_object in self.objects}
             for path in paths.values():
                 Path(path).touch()
-            check(self.with_paths(paths))
+            return check(self.with_paths({**paths, **files}))
 
 
 def load_with_objects(

@@ -16,19 +16,20 @@ import math
 import os
 import re
 import uuid
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from itertools import islice
+from itertools import chain
 
 import pyarrow as pa
 import pyarrow.parquet as pq
 
 from raylm.cluster.ray_internals import copy_with_own_context
-from raylm.data.files.table_rows import JSON_COLUMN, KeyPath
-from raylm.data.formats.renaming import Columns
+from raylm.data.copies.columns import ColumnFilter
+from raylm.data.files.table_rows import JSON_COLUMN
 from raylm.data.problems import RowProblem
-from raylm.data.snapshots.object_rows import encode_object
+from raylm.data.snapshots.chunks import CHUNK_BYTES, Chunk, RowsDigest, cut_chunks, group_lines
+from raylm.data.snapshots.first_rows import FilterMailbox, FindReaders, FirstRows
 from raylm.data.snapshots.objects import DataObject
 from raylm.data.stages import as_stage, from_values, pack_value, place_work, stream_values
 from raylm.errors import DataError, StorageError, first_line
@@ -40,29 +41,25 @@ logger = logging.getLogger(__name__)
 
 FILE_BYTES = 128 * 2**20
 """JSON text per file. A task holds this much in memory."""
-_CHUNK_BYTES = 8 * 2**20
 _ROW_GROUP_BYTES = 2**20
-_PRIME = 2**64 - 59
-_BASE = 0x9E3779B97F4A7C15
-"""A digest is a polynomial of the rows' hashes, so the digests of chunks can be combined wherever they were cut."""
 
 
 @dataclass(frozen=True, slots=True)
-class Chunk:
-    """Consecutive rows as compressed JSON Lines.
+class StagedRows:
+    """An object's rows in the staging folder, and the columns that were left out of its first rows."""
 
-    Attributes:
-        num_bytes: The uncompressed size.
-        content: The compressed rows, or empty once the chunk is staged.
-        typed: See `encode_object`.
-    """
+    chunks: list[Chunk]
+    unused_columns: frozenset[str]
 
-    name: str
-    num_rows: int
-    num_bytes: int
-    digest: int
-    content: bytes
-    typed: dict[KeyPath, str]
+    @property
+    def digest(self) -> RowsDigest:
+        """Covers the staged text."""
+        return sum((chunk.digest for chunk in self.chunks), RowsDigest())
+
+    @property
+    def source_digest(self) -> RowsDigest:
+        """Covers the object's own text."""
+        return sum((chunk.source_digest for chunk in self.chunks), RowsDigest())
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,14 +70,6 @@ class _FilePlan:
     chunks: list[Chunk]
     start: int
     stop: int
-
-
-def digest_chunks(chunks: Iterable[Chunk]) -> str:
-    """Returns 16 hex digits that depend only on the rows and their order."""
-    digest = 0
-    for chunk in chunks:
-        digest = (digest * pow(_BASE, chunk.num_rows, _PRIME) + chunk.digest) % _PRIME
-    return f"{digest:016x}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,23 +84,28 @@ class SnapshotWriter:
     root: str
     staging: str
 
-    def stage_rows(self, data_object: DataObject, max_rows: int | None) -> list[Chunk]:
-        """Reads an object once, and stages its first `max_rows` rows.
+    def stage_rows(self, data_object: DataObject, max_rows: int | None, find_readers: FindReaders | None) -> StagedRows:
+        """Reads an object once, and stages its first `max_rows` rows. Without `find_readers`, they stay whole.
 
         Raises:
             DataError: It has no rows, a value has no JSON form, or the user's code fails.
             OSError: The folder can't be written.
             StorageError: The folder can't be written.
         """
-        chunks: list[Chunk] = []
-        for chunk in self._read_object(data_object, max_rows):
-            if isinstance(chunk, RowProblem):
-                index = sum(earlier.num_rows for earlier in chunks)
-                raise DataError(f"{data_object.where}: row {index}", chunk.problem, chunk.remedy)
-            chunks.append(self._stage(chunk) if chunk.content else chunk)
-        if not chunks:
-            raise DataError(data_object.where, "has no rows.", "Check its filters, or remove it.")
-        return chunks
+        if not find_readers:
+            return StagedRows(list(map(self._stage, _read_object(data_object, max_rows, self._stage))), frozenset())
+        mailbox = FilterMailbox()
+
+        def stage_in_task(chunk: Chunk) -> Chunk:
+            column_filter = mailbox.fetch()
+            return self._stage(chunk, column_filter) if column_filter else chunk
+
+        chunks = _read_object(data_object, max_rows, stage_in_task)
+        first_rows = FirstRows.take(chunks)
+        column_filter = first_rows.fit_filter(data_object.where, find_readers)
+        _actor = mailbox.publish(column_filter) if data_object.is_on_ray and not first_rows.is_whole else None
+        staged = [self._stage(chunk, column_filter) for chunk in chain(first_rows.chunks, chunks)]
+        return StagedRows(staged, column_filter.unused)
 
     def write_files(self, data_object: DataObject, chunks: Sequence[Chunk], folder: str) -> list[str]:
         """Writes the staged rows to a folder, and returns the file names.
@@ -133,41 +127,6 @@ class SnapshotWriter:
                 self._write_file(plan)
         return [os.path.basename(plan.path) for plan in plans]
 
-    def _read_object(self, data_object: DataObject, max_rows: int | None) -> Iterator[Chunk | RowProblem]:
-        try:
-            if data_object.is_on_ray:
-                yield from self._read_on_ray(data_object, max_rows)
-            else:
-                yield from _cut_chunks(data_object.value, data_object.columns, os.getcwd(), data_object.plain, max_rows)
-        except Exception as error:  # the user's own functions may raise anything
-            raise DataError(data_object.where, f"cannot be read: {_describe_cause(error).rstrip('.')}.") from error
-
-    def _read_on_ray(self, data_object: DataObject, max_rows: int | None) -> Iterator[Chunk | RowProblem]:
-        from ray.data.dataset import MaterializedDataset
-
-        columns = data_object.columns
-        plain = data_object.plain
-        working_dir = os.getcwd()
-
-        def stage_block(block: object) -> Iterator[pa.Table]:  # an Arrow table or a data frame
-            for chunk in _cut_chunks(block, columns, working_dir, plain):
-                result = chunk
-                if isinstance(chunk, Chunk):
-                    with suppress(OSError, StorageError):
-                        result = self._stage(chunk)
-                yield pa.Table.from_pylist([pack_value(result)])
-
-        # A few rows that are already in memory don't wait for a CPU. A lazy Dataset's size is unknown until it has run.
-        is_small = isinstance(data_object.value, MaterializedDataset) and data_object.value.size_bytes() <= _CHUNK_BYTES
-        placement = place_work(is_background=True) if is_small else {}
-        dataset = copy_with_own_context(data_object.value)
-        dataset.context.execution_options.preserve_order = True
-        if max_rows is not None:
-            dataset = dataset.limit(max_rows)
-        # Blocks stay in their format: converting them to NumPy or pandas would change integers with nulls to floats.
-        staged = dataset.map_batches(stage_block, batch_size=None, batch_format=None, **placement)
-        return stream_values(staged, name=f"raylm-snapshot-{data_object.name}")
-
     def _write_on_ray(self, plans: Sequence[_FilePlan], name: str) -> set[str]:
         """Returns the paths that the tasks were able to write."""
 
@@ -179,7 +138,11 @@ class SnapshotWriter:
         dataset = from_values(plans).flat_map(as_stage(write_parquet), **place_work(is_background=len(plans) == 1))
         return set(stream_values(dataset, name=name))
 
-    def _stage(self, chunk: Chunk) -> Chunk:
+    def _stage(self, chunk: Chunk, column_filter: ColumnFilter | None = None) -> Chunk:
+        if not chunk.content:  # a task has staged it
+            return chunk
+        if column_filter:
+            chunk = chunk.drop_unused_columns(column_filter)
         (parse_path(self.root) / self.staging / chunk.name).write_bytes(chunk.content)
         return replace(chunk, content=b"")
 
@@ -195,17 +158,75 @@ class SnapshotWriter:
         partial = root / self.staging / uuid.uuid4().hex
         file = io.BytesIO()
         with pq.ParquetWriter(file, schema, compression="zstd", use_dictionary=False, write_statistics=False) as writer:
-            for group in _group_lines(lines, _ROW_GROUP_BYTES):
+            for group in group_lines(lines, _ROW_GROUP_BYTES):
                 writer.write_table(pa.table({JSON_COLUMN: group}, schema))
         partial.write_bytes(file.getvalue())
         move_file(partial, root / plan.path)
 
 
+def digest_object(data_object: DataObject, max_rows: int | None) -> RowsDigest:
+    """Reads an object once, and returns the digest of its first `max_rows` rows. See `stage_rows` for errors."""
+    chunks = _read_object(data_object, max_rows, lambda chunk: replace(chunk, content=b""))
+    return sum((chunk.digest for chunk in chunks), RowsDigest())
+
+
+def _read_object(data_object: DataObject, max_rows: int | None, in_task: Callable[[Chunk], Chunk]) -> Iterator[Chunk]:
+    """Yields an object's chunks. A Ray task first passes its own to `in_task`, which may fail to write."""
+    num_rows = 0
+    for chunk in _read_chunks(data_object, max_rows, in_task):
+        if isinstance(chunk, RowProblem):
+            raise DataError(f"{data_object.where}: row {num_rows}", chunk.problem, chunk.remedy)
+        num_rows += chunk.digest.num_rows
+        yield chunk
+    if not num_rows:
+        raise DataError(data_object.where, "has no rows.", "Check its filters, or remove it.")
+
+
+def _read_chunks(
+    data_object: DataObject, max_rows: int | None, in_task: Callable[[Chunk], Chunk]
+) -> Iterator[Chunk | RowProblem]:
+    try:
+        if data_object.is_on_ray:
+            yield from _read_on_ray(data_object, max_rows, in_task)
+        else:
+            yield from cut_chunks(data_object.value, data_object.columns, os.getcwd(), data_object.plain, max_rows)
+    except Exception as error:  # the user's own functions may raise anything
+        raise DataError(data_object.where, f"cannot be read: {_describe_cause(error).rstrip('.')}.") from error
+
+
+def _read_on_ray(
+    data_object: DataObject, max_rows: int | None, in_task: Callable[[Chunk], Chunk]
+) -> Iterator[Chunk | RowProblem]:
+    from ray.data.dataset import MaterializedDataset
+
+    columns = data_object.columns
+    plain = data_object.plain
+    working_dir = os.getcwd()
+
+    def stage_block(block: object) -> Iterator[pa.Table]:  # an Arrow table or a data frame
+        for chunk in cut_chunks(block, columns, working_dir, plain):
+            result = chunk
+            if isinstance(chunk, Chunk):
+                with suppress(OSError, StorageError):
+                    result = in_task(chunk)
+            yield pa.Table.from_pylist([pack_value(result)])
+
+    # A few rows that are already in memory don't wait for a CPU. A lazy Dataset's size is unknown until it has run.
+    is_small = isinstance(data_object.value, MaterializedDataset) and data_object.value.size_bytes() <= CHUNK_BYTES
+    placement = place_work(is_background=True) if is_small else {}
+    dataset = copy_with_own_context(data_object.value)
+    dataset.context.execution_options.preserve_order = True
+    if max_rows is not None:
+        dataset = dataset.limit(max_rows)
+    # Blocks stay in their format: converting them to NumPy or pandas would change integers with nulls to floats.
+    staged = dataset.map_batches(stage_block, batch_size=None, batch_format=None, **placement)
+    return stream_values(staged, name=f"raylm-snapshot-{data_object.name}")
+
+
 def _read_staged(staging: AnyPath, plan: _FilePlan) -> Iterator[bytes]:
     offset = 0
     for chunk in plan.chunks:
-        text = pa.decompress((staging / chunk.name).read_bytes(), chunk.num_bytes, "zstd", asbytes=True)
-        for line in text.splitlines():
+        for line in replace(chunk, content=(staging / chunk.name).read_bytes()).read_lines():
             offset += len(line) + 1
             if plan.start < offset <= plan.stop:
                 yield line
@@ -217,43 +238,6 @@ def _hash_file(file: AnyPath) -> str | None:
         column = pq.ParquetFile(pa.BufferReader(file.read_bytes())).read(use_threads=False).column(0)
         return _hash_lines(cell.as_py().encode() for cell in column)
     return None
-
-
-def _cut_chunks(
-    value: object, columns: Columns, working_dir: str, plain: bool, max_rows: int | None = None
-) -> Iterator[Chunk | RowProblem]:
-    """Yields the rows in chunks. A problem comes after all rows before it, so that the driver can number its row."""
-    problems = []
-    typed: dict[KeyPath, str] = {}
-    rows = islice(encode_object(value, columns, working_dir, typed, plain=plain), max_rows)
-
-    def read_until_problem() -> Iterator[bytes]:
-        try:
-            yield from map(str.encode, rows)
-        except RowProblem as problem:
-            problems.append(problem)
-
-    for lines in _group_lines(read_until_problem(), _CHUNK_BYTES):
-        digest = 0
-        for line in lines:
-            digest = (digest * _BASE + int.from_bytes(hashlib.sha256(line).digest())) % _PRIME
-        text = b"\n".join(lines) + b"\n"
-        yield Chunk(uuid.uuid4().hex, len(lines), len(text), digest, pa.compress(text, "zstd", asbytes=True), typed)
-    yield from problems
-
-
-def _group_lines(lines: Iterable[bytes], num_bytes: int) -> Iterator[list[bytes]]:
-    group = []
-    size = 0
-    for line in lines:
-        group.append(line)
-        size += len(line)
-        if size >= num_bytes:
-            yield group
-            group = []
-            size = 0
-    if group:
-        yield group
 
 
 def _plan_files(chunks: Iterable[Chunk], folder: str) -> list[_FilePlan]:

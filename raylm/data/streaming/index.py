@@ -19,11 +19,14 @@ import pyarrow as pa
 
 from raylm.cluster.node_calls import call_on_nodes, list_other_nodes
 from raylm.config.data import DataConfig
+from raylm.data.copies.columns import RowReader, fit_to_rows
+from raylm.data.dataset import FileDataset
 from raylm.data.detection.resolve import SourceFile
 from raylm.data.files.listing import fingerprint_file
 from raylm.data.files.readers import RawRow, ReadOptions, has_plain_lines
 from raylm.data.stages import as_stage, from_values, place_reads, stream_values
 from raylm.data.streaming.parquet import ParquetSource, is_read_in_place
+from raylm.data.streaming.piece_tokenizer import TOKENS_VERSION
 from raylm.data.streaming.pieces import (
     DataPiece,
     PieceContent,
@@ -36,10 +39,10 @@ from raylm.data.streaming.pieces import (
     repays_ray_start,
     scan_range,
 )
-from raylm.data.tokenization.raw_tables import RAW_SCHEMA, select_rows
+from raylm.data.tokenization.raw_tables import RAW_SCHEMA, build_raw_table, select_rows
 from raylm.data.tokenization.table import make_row_keys
 from raylm.errors import DataError
-from raylm.storage.cache import Cache, resolve_cache_root
+from raylm.storage.cache import Cache
 from raylm.storage.filesystem import format_path, get_compression, get_scheme, get_suffix
 from raylm.storage.hub_files import download_files, is_read_from_cache
 from raylm.storage.streams import find_size
@@ -47,7 +50,7 @@ from raylm.storage.text import START_BYTES
 from raylm.utils.keys import compute_key
 from raylm.utils.threads import map_in_threads
 
-_VERSION = 12
+_VERSION = 13
 """Part of the cache keys. Increase it with every change after which a file has other pieces."""
 _PIECES_PER_SCAN = 32
 """Number of pieces that one task finds in JSON Lines. This takes about as long as copying one compressed piece."""
@@ -88,11 +91,21 @@ class PieceSource:
 
     Attributes:
         scratch: Folder for the copies that are not cached. It must exist as long as pieces are read.
+        readers: For each file, what decides the columns of its copies.
+        cache_roots: For each file, where it's cached.
     """
 
     files: tuple[SourceFile, ...]
     config: DataConfig
     scratch: Path
+    readers: tuple[RowReader, ...]
+    cache_roots: tuple[str | None, ...]
+
+    @classmethod
+    def open(cls, dataset: FileDataset, scratch: Path) -> "PieceSource":
+        """Returns the source of a dataset's pieces. Other processes use the caches that this one has chosen."""
+        readers = tuple(map(dataset.make_reader, range(len(dataset.files))))
+        return cls(dataset.files, dataset.config, scratch, readers, dataset.locate_caches())
 
     def list_pieces(
         self, *, may_use_ray: bool = True, kept: Mapping[int, Sequence[RawRow]] | None = None
@@ -164,6 +177,14 @@ class PieceSource:
 
         return pa.concat_tables([RAW_SCHEMA.empty_table(), *map_in_threads(read, group_reads(needed))])
 
+    def drop_unused_columns(self, rows: pa.Table) -> pa.Table:
+        """Returns RAW_SCHEMA rows, given in file order, with only their used columns."""
+        tables = [RAW_SCHEMA.empty_table()]
+        for file, group in groupby(rows.to_pylist(), lambda values: values.pop("file")):
+            column_filter, raw_rows = fit_to_rows(self.readers[file], (RawRow(**values) for values in group))
+            tables.append(build_raw_table(file, list(map(column_filter.apply, raw_rows))))
+        return pa.concat_tables(tables)
+
     def digest_source(self, pieces: Sequence[DataPiece], source: int) -> str:
         """Returns a digest of one dataset's text, given the result of `list_pieces`."""
         return compute_key([piece.digest for piece in pieces if self.files[piece.file].source == source])
@@ -187,14 +208,15 @@ class PieceSource:
         return any(sizes != own_sizes for sizes in call_on_nodes(nodes, list_sizes).values())
 
     def _copy_to_scratch(self, file: int, rows: Sequence[RawRow]) -> Iterator[DataPiece]:
-        for piece, content in copy_rows(file, self.files[file].path, rows, self.config.max_piece_bytes):
+        for piece, content in copy_rows(file, self.readers[file], rows, self.config.max_piece_bytes):
             self._store_copy(piece, content, may_cache=False)
             yield piece
 
     def _read_copy(self, piece: DataPiece) -> bytes:
         """Returns a piece's copy. If it's missing or damaged, its whole file is copied again."""
-        cache = self._find_cache("rows")
-        content = self._get_scratch().read(piece.digest) or (cache.read(piece.digest) if cache else None)
+        cache = self._find_cache(piece.file, "rows")
+        name = self._name_copy(piece)
+        content = self._get_scratch().read(name) or (cache.read(name) if cache else None)
         if content is None:
             group = next(group for group in self._group_files() if piece.file in group)
             may_cache = bool(self._compute_key(group))
@@ -272,7 +294,7 @@ class PieceSource:
             yield from ((piece, b"") for piece in self._list_parquet_pieces(task.files))
         else:
             for index, rows in select_rows(task.files, self.files, self.config):
-                yield from copy_rows(index, self.files[index].path, rows, piece_bytes)
+                yield from copy_rows(index, self.readers[index], rows, piece_bytes)
 
     def _list_parquet_pieces(self, group: tuple[int, ...]) -> Iterator[DataPiece]:
         max_rows = self.config.max_rows or sys.maxsize
@@ -285,23 +307,34 @@ class PieceSource:
 
     def _store_copy(self, piece: DataPiece, content: bytes, *, may_cache: bool) -> None:
         """Stores the copy in the cache, or else in the scratch folder. Raises DataError if both fail."""
-        cache = self._find_cache("rows")
-        if cache and may_cache:
+        cache = self._find_cache(piece.file, "rows")
+        name = self._name_copy(piece)
+        if cache and may_cache and self._may_keep(piece):
             with suppress(OSError):  # the cache of tokens reports it
-                cache.write(piece.digest, content)
+                cache.write(name, content)
                 return
         try:
-            self._get_scratch().write(piece.digest, content)
+            self._get_scratch().write(name, content)
         except OSError as error:
             problem = f"its rows cannot be copied to {self.scratch}: {error}."
             remedy = "Free up space, or set data.cache to a larger disk."
             raise DataError(format_path(self.files[piece.file].path), problem, remedy) from None
 
+    def _may_keep(self, piece: DataPiece) -> bool:
+        """Returns False for a copy that has all columns only because the user's code might read any of them."""
+        return not (piece.is_copy and self.readers[piece.file].needs_all_columns)
+
+    def _name_copy(self, piece: DataPiece) -> str:
+        return compute_key(piece.digest, self._describe_columns(piece.file))
+
+    def _describe_columns(self, file: int) -> tuple[int, str]:
+        return TOKENS_VERSION, self.readers[file].compute_key()
+
     def _compute_key(self, group: tuple[int, ...]) -> str:
         """Returns the name of the cached list of the pieces of some files. Empty if the cache is off or their
         changes cannot be detected."""
         files = [self.files[index] for index in group]
-        if self.config.cache is False:
+        if not all(self.cache_roots[index] for index in group):
             return ""
         versions = list(map_in_threads(_read_version, files))
         if not all(versions):
@@ -311,21 +344,28 @@ class PieceSource:
         return compute_key(_VERSION, names, versions, self.config.max_piece_bytes, self.config.max_rows, sample)
 
     def _read_list(self, group: tuple[int, ...], key: str) -> list[DataPiece] | None:
-        cache = self._find_cache("pieces")
-        content = cache.read(key) if cache and key else None
+        cache = self._find_cache(group[0], "pieces")
+        if not (cache and key):
+            return None
+        content = cache.read(key) or cache.read(self._name_copied_list(group, key))
         if content is None:
             return None
         return [DataPiece(group[position], *fields) for position, *fields in json.loads(content)]
 
     def _write_list(self, group: tuple[int, ...], key: str, pieces: Sequence[DataPiece]) -> None:
-        cache = self._find_cache("pieces")
-        if cache and key:
+        cache = self._find_cache(group[0], "pieces")
+        if cache and key and all(map(self._may_keep, pieces)):
+            name = self._name_copied_list(group, key) if any(piece.is_copy for piece in pieces) else key
             lines = [astuple(replace(piece, file=piece.file - group[0])) for piece in pieces]
             with suppress(OSError):  # the cache of tokens reports it
-                cache.write(key, json.dumps(lines).encode())
+                cache.write(name, json.dumps(lines).encode())
 
-    def _find_cache(self, folder: str) -> Cache | None:
-        root = resolve_cache_root(self.config.cache)
+    def _name_copied_list(self, group: tuple[int, ...], key: str) -> str:
+        """A list of copies is only of use with the columns that they were made for."""
+        return compute_key(key, [self._describe_columns(index) for index in group])
+
+    def _find_cache(self, file: int, folder: str) -> Cache | None:
+        root = self.cache_roots[file]
         return Cache(root, folder) if root else None
 
     def _get_scratch(self) -> Cache:

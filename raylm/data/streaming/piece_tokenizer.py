@@ -8,7 +8,7 @@ import pyarrow.compute as pc
 from raylm.config.objective import LABELED
 from raylm.data.dataset import FileDataset
 from raylm.data.problems import DropReason
-from raylm.data.streaming.pieces import parse_piece, parse_slice
+from raylm.data.streaming.pieces import DataPiece, parse_piece, parse_slice, read_prompt_sources
 from raylm.data.streaming.windows import PieceSlice
 from raylm.data.tokenization.prompt_reader import PromptReader
 from raylm.data.tokenization.raw_tables import BATCH_ROWS
@@ -65,6 +65,7 @@ class PieceTokenizer:
     def __init__(self, dataset: FileDataset) -> None:
         """Raises DataError and ModelError if a template is not supported."""
         self._rows = dataset.row_tokenizer
+        self._dataset = dataset
 
     def tokenize(self, slice_: PieceSlice, content: bytes, *, only_slice: bool = False) -> PieceTokens:
         """Returns the tokens of a piece's rows, and the reasons why rows cannot be used.
@@ -86,9 +87,28 @@ class PieceTokenizer:
         table = self._tokenize_rows(rows)
         if not (needs_whole or is_uncached) and LABELED in pc.unique(table["kind"]).to_pylist():
             return self.tokenize(slice_, content)  # KTO stores each row with its neighbor's completion
+        if isinstance(self._rows, PromptReader):
+            table = self._finish_prompts(table, slice_.piece, content)
         has_images = self._count_rows_with_images() > count_before
         has_bug = DropReason.INTERNAL_ERROR in pc.unique(table["reason"]).to_pylist()
         return PieceTokens(slice_, table, may_cache=not (has_images or has_bug))
+
+    def _finish_prompts(self, table: pa.Table, piece: DataPiece, content: bytes) -> pa.Table:
+        """Clears the unused columns in reward arguments, which are saved with the rollouts. A copied prompt gets its
+        source's hashes, so that the split doesn't depend on which columns the rewards use."""
+        reader = self._dataset.make_reader(piece.file)
+        columns = {"row": list(map(reader.clear_arguments, table["row"].to_pylist()))}
+        if sources := read_prompt_sources(piece, content):
+            rows = table.select(["index", "reason", "digest", "prefixes"]).to_pylist()
+            for row in rows:
+                if not row["reason"] and (source := sources[row["index"]]):
+                    row["digest"] = source["digest"]
+                    row["prefixes"][-1] = source["last_prefix"]
+            columns |= {name: [row[name] for row in rows] for name in ("digest", "prefixes")}
+        for name, values in columns.items():
+            field = table.field(name)
+            table = table.set_column(table.column_names.index(name), field, pa.array(values, field.type))
+        return table
 
     def _tokenize_rows(self, rows: pa.Table) -> pa.Table:
         starts = range(0, rows.num_rows, BATCH_ROWS)

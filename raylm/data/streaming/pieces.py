@@ -2,7 +2,8 @@
 
 A piece is the unit of tokenizing and of the cache. The pieces of uncompressed JSON Lines are ranges of bytes, which are
 found in parallel, and Parquet pieces are ranges of rows (parquet.py). Both are read in place. Other files can't
-be read from the middle, so they're read once and their rows are copied.
+be read from the middle, so they're read once and their rows are copied, without the unused columns. A digest always
+covers the file's own text.
 """
 
 import hashlib
@@ -17,9 +18,11 @@ import numpy as np
 import pyarrow as pa
 
 from raylm.cluster.connection import is_connected
+from raylm.data.copies.columns import ColumnFilter, RowReader, fit_to_rows
 from raylm.data.files.readers import RawRow, read_line, read_record_batches, reject_lfs_pointer, split_lines
 from raylm.data.problems import RowProblem
-from raylm.data.tokenization.raw_tables import build_raw_table, set_file
+from raylm.data.tokenization.raw_tables import RAW_SCHEMA, build_raw_table, set_file
+from raylm.data.tokenization.table import compute_row_digest
 from raylm.errors import DataError
 from raylm.storage.arrow_tables import decode_table, encode_table
 from raylm.storage.filesystem import BUFFER_BYTES, as_os_error, describe_io_error, format_path
@@ -27,6 +30,7 @@ from raylm.storage.streams import open_random_access
 
 _PIECES_PER_RAY_START = 16
 """One core tokenizes about this many pieces while Ray starts and its tasks import Transformers."""
+_PROMPT_SOURCE = pa.struct([("digest", pa.uint64()), ("last_prefix", pa.uint64())])
 
 
 @dataclass(frozen=True, slots=True)
@@ -143,29 +147,51 @@ def _scan_stream(file: int, stream: BinaryIO, borders: Iterable[int]) -> Iterato
         line += num_lines
 
 
-def copy_rows(file: int, path: str, rows: Iterable[RawRow], piece_bytes: int) -> Iterator[tuple[DataPiece, bytes]]:
+def copy_rows(
+    file: int, reader: RowReader, rows: Iterable[RawRow], piece_bytes: int
+) -> Iterator[tuple[DataPiece, bytes]]:
     """Splits a file's rows into pieces and yields each with its content. Raises DataError if the file can't be read."""
+    column_filter, rows = fit_to_rows(reader, rows)
+    column_filter = replace(column_filter, keeps_names=True)
     members: list[RawRow] = []
     size = 0
     for row in rows:
         if row.index < 0:
-            raise DataError(format_path(path), row.problem)
+            raise DataError(format_path(reader.file.path), row.problem)
         members.append(row)
         size += len(row.text or row.problem)
         if size >= piece_bytes:
-            yield _build_copy(file, members, size)
+            yield _build_copy(file, members, size, column_filter)
             members = []
             size = 0
     if members:
-        yield _build_copy(file, members, size)
+        yield _build_copy(file, members, size, column_filter)
 
 
-def _build_copy(file: int, rows: list[RawRow], size: int) -> tuple[DataPiece, bytes]:
+def _build_copy(file: int, rows: list[RawRow], size: int, column_filter: ColumnFilter) -> tuple[DataPiece, bytes]:
     # The rows are hashed, and not the compressed bytes, which can change with the version of Arrow.
     text = "".join(f"{row.index} {row.line} {row.format} {row.problem} {row.text}\0" for row in rows)
     first_line, last_line = (max(row.line, row.index + 1) for row in (rows[0], rows[-1]))
     piece = DataPiece(file, _hash(text.encode()), size, len(rows), rows[0].index, first_line, last_line)
-    return piece, encode_table(build_raw_table(file, rows))
+    copies = list(map(column_filter.apply, rows))
+    table = build_raw_table(file, copies)
+    (reader,) = column_filter.readers
+    if reader.use and copies != rows:
+        table = table.append_column("source", pa.array([_identify(reader, row) for row in rows], _PROMPT_SOURCE))
+    return piece, encode_table(table)
+
+
+def _identify(reader: RowReader, row: RawRow) -> tuple[int, int] | None:
+    identity = reader.identify_prompt(row)
+    return identity and (compute_row_digest(identity[0].encode(errors="surrogatepass")), identity[1])
+
+
+def read_prompt_sources(piece: DataPiece, content: bytes) -> dict[int, dict[str, int] | None]:
+    """Returns the `digest` and `last_prefix` that a copy's prompts have in their file, by row index. Both cover unused
+    columns. Empty if the piece has all its columns."""
+    if not piece.is_copy or "source" not in (table := decode_table(content)).column_names:
+        return {}
+    return dict(zip(table["index"].to_pylist(), table["source"].to_pylist(), strict=True))
 
 
 def read_range(piece: DataPiece, path: str) -> bytes:
@@ -203,7 +229,7 @@ def parse_piece(piece: DataPiece, content: bytes, indices: np.ndarray | None = N
         lines = split_lines(io.BytesIO(content), first_index=piece.first_index, first_line=piece.first_line)
         table = build_raw_table(piece.file, list(lines))
     else:
-        table = set_file(decode_table(content), piece.file)
+        table = set_file(decode_table(content).select(RAW_SCHEMA.names), piece.file)
     return table if indices is None else table.filter(np.isin(table["index"], indices))
 
 

@@ -42,7 +42,7 @@ from raylm.data.tokenization.report import DataReport, make_table
 from raylm.data.tokenization.row_tokenizer import METADATA_SCHEMA
 from raylm.data.tokenization.table import TokenTable
 from raylm.storage.arrow_tables import decode_table, encode_table
-from raylm.storage.cache import Cache, resolve_cache_root
+from raylm.storage.cache import Cache
 from raylm.utils.display import ShowProgress
 from raylm.utils.keys import compute_key
 from raylm.utils.threads import map_in_threads
@@ -77,7 +77,7 @@ class WindowedDataset:
     Attributes:
         pieces: In the order of the files.
         keys: For each file, the part of the names in the cache that does not depend on the piece.
-        cache: For tokens. None if they are not cached.
+        caches: The cache for a file's tokens, by its index. Files that aren't cached are missing.
     """
 
     base: FileDataset
@@ -85,7 +85,7 @@ class WindowedDataset:
     pieces: list[DataPiece]
     windows: list[list[PieceSlice]]
     keys: tuple[str, ...]
-    cache: Cache | None
+    caches: Mapping[int, Cache]
     uses_ray: UsesRay
 
     def digest_source(self, source: int) -> str:
@@ -124,16 +124,14 @@ def split_into_windows(
         ModelError: The tokenizer or its template can't be used.
     """
     dataset.check_template()
-    root = resolve_cache_root(dataset.config.cache)
-    dataset = dataset.with_settings(cache=root or False)  # for processes with another working directory
     config = dataset.config
     files = dataset.files
-    cache = Cache(root, "tokens") if root and not dataset.prompts else None  # a prompt's row names its file's path
-    keys: tuple[str, ...] = ()
-    if cache:
+    piece_source = PieceSource.open(dataset, scratch)
+    roots = () if dataset.prompts else piece_source.cache_roots  # a prompt's row names its file's path
+    caches = {file: Cache(root, "tokens") for file, root in enumerate(roots) if root}
+    for cache in set(caches.values()):
         cache.create()
-        keys = compute_cache_keys(dataset)
-    piece_source = PieceSource(files, config, scratch)
+    keys = compute_cache_keys(dataset) if caches else ()
     pieces = piece_source.list_pieces(may_use_ray=uses_ray != "never")
     window_bytes = None if in_one_window else config.window_bytes
     windows = assign_windows(pieces, files, window_bytes=window_bytes, shuffle=config.shuffle, seed=config.split_seed)
@@ -143,7 +141,7 @@ def split_into_windows(
             "read faster, write them with smaller ones, such as row_group_size=5000.",
             factor,
         )
-    return WindowedDataset(dataset, piece_source, pieces, windows, keys, cache, uses_ray)
+    return WindowedDataset(dataset, piece_source, pieces, windows, keys, caches, uses_ray)
 
 
 def tokenize_all(
@@ -254,8 +252,9 @@ class WindowReader:
         for slice_, cached in found.items():
             progress.advance(slice_.piece, cached.num_tokenized, is_cached=True)
         missing = [slice_ for slice_ in slices if slice_ not in found]
-        if slices and not missing and number == 0 and dataset.cache:
-            logger.debug("%s: reading tokenized rows from the cache %s", self._name, dataset.cache.where)
+        if slices and not missing and number == 0:
+            where = dataset.caches[slices[0].piece.file].where
+            logger.debug("%s: reading tokenized rows from the cache %s", self._name, where)
         self.origin = self._describe_origin(missing, has_cached=bool(found))
         if not self._is_small(missing):
             progress.show()
@@ -265,11 +264,10 @@ class WindowReader:
         return [found[slice_] for slice_ in slices]
 
     def _read_cached(self, slices: Sequence[PieceSlice]) -> dict[PieceSlice, _SliceTokens]:
-        cache = self._dataset.cache
-        if cache is None:
-            return {}
-
         def read(slice_: PieceSlice) -> _SliceTokens | None:
+            cache = self._dataset.caches.get(slice_.piece.file)
+            if cache is None:
+                return None
             encoded = cache.read(self._get_name(slice_.piece)) or cache.read(self._get_slice_name(slice_))
             return None if encoded is None else _select_slice(decode_table(encoded), slice_)
 
@@ -312,7 +310,7 @@ class WindowReader:
 
     def _store(self, tokens: PieceTokens) -> PieceTokens:
         """Writes tokens to the cache and returns them. If the disk is full, the run continues without it."""
-        cache = self._dataset.cache
+        cache = self._dataset.caches.get(tokens.slice.piece.file)
         if cache is None or not tokens.may_cache:
             return tokens
         is_whole = len(pc.unique(tokens.table["index"])) == tokens.slice.piece.num_rows

@@ -8,6 +8,7 @@ import hashlib
 import json
 import logging
 import shutil
+from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from pathlib import Path
@@ -37,7 +38,7 @@ from raylm.runs.run_dir import (
     SUMMARY_FILE,
     RunDir,
 )
-from raylm.storage.cache import Cache, resolve_cache_root
+from raylm.storage.cache import Cache
 from raylm.storage.files import write_atomically
 from raylm.storage.filesystem import format_path
 from raylm.training.data.overlap import ValidationRows, select_validation_rows
@@ -178,6 +179,7 @@ def prepare_data(
     if prompts:
         train.check_first_rows(config.objective)
         resolved.open_eval(prompts).check_first_rows(config.objective)
+    train.check_snapshots()
     append_event(folder, PhaseStart(Phase.TOKENIZING))
     dataset = split_into_windows(train, scratch, uses_ray="always" if always_on_ray else "if_large")
     reader = open_reader(config, dataset, show_progress=partial(_show_progress, folder))
@@ -327,7 +329,7 @@ def _write_held_out(data: PreparedData, held_out: HeldOutRows, table: TokenTable
     source = data.dataset.piece_source
     rows = source.read_rows(data.dataset.pieces, keys[order[:_MAX_STORED_ROWS]])
     if prompts := data.dataset.base.prompts:
-        write_atomically(file, format_prompt_rows(rows, source.files, prompts.use))
+        write_atomically(file, format_prompt_rows(source.drop_unused_columns(rows), source.files, prompts.use))
     else:
         write_atomically(file, format_standalone_rows(rows, source.files, source.config.role_map))
 
@@ -394,6 +396,7 @@ def _check_prompts(config: TrainConfig, table: TokenTable) -> None:
 def _tokenize_evaluation(resolved: ResolvedRun, folder: Path, *, as_prompts: bool) -> tuple[TokenTable, DataReport]:
     config = resolved.config
     dataset = resolved.open_eval(make_prompt_options(resolved) if as_prompts else None)
+    dataset.check_snapshots()
     table, report = tokenize_all(dataset, show_progress=partial(_show_progress, folder))
     _check_prompts(config, table)
     return table, report
@@ -439,9 +442,9 @@ def check_validation_sets(config: TrainConfig, table: TokenTable) -> None:
             raise DataError(where, "has no usable rows.", "Remove it, or check max_rows.")
 
 
-def make_reference_caches(config: TrainConfig, run: RunDir) -> tuple[Cache, ...]:
+def make_reference_caches(config: TrainConfig, run: RunDir, roots: Iterable[str | None]) -> tuple[Cache, ...]:
     """Returns the caches of reference log-probabilities: one in the run directory, and one for all runs of the same
-    model if there is a data cache."""
+    model if the training files have the same cache in `roots`."""
     if not config.objective.spec.needs_reference:
         return ()
     model = config.model
@@ -452,6 +455,6 @@ def make_reference_caches(config: TrainConfig, run: RunDir) -> tuple[Cache, ...]
         config.method.quantized,
         config.training.fast_layers,
     )
-    root = resolve_cache_root(config.data.cache)
     run_cache = Cache(str(run.reference), key)
-    return (run_cache, Cache(root, key)) if root else (run_cache,)
+    root, *others = set(roots)
+    return (run_cache, Cache(root, key)) if root and not others else (run_cache,)

@@ -9,10 +9,11 @@ from typing import BinaryIO
 from pydantic import BaseModel
 
 from raylm.cluster.ray_jobs import exclude_from_uploads
+from raylm.data.copies.places import UPLOADS_FOLDER
 from raylm.errors import DataError, RunDirError
 from raylm.storage.files import write_atomically
 from raylm.stored.reader import Stored
-from raylm.ui.fine_tuning.state_folder import STATE_FOLDER, create_id, has_no_link, is_id
+from raylm.ui.fine_tuning.state_folder import create_id, has_no_link, is_id
 from raylm.ui.folder import NotFoundError
 
 SUFFIXES = (".csv", ".tsv", ".jsonl", ".json", ".xlsx", ".txt", ".md")
@@ -46,7 +47,7 @@ class UploadStore:
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
-        self._root = folder / STATE_FOLDER / "files"
+        self._root = folder / UPLOADS_FOLDER
 
     def add(self, filename: str, content: BinaryIO, *, max_mib: float) -> Upload:
         """Stores a file. Raises DataError if it is empty, too large or of another type, and RunDirError."""

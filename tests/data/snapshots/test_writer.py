@@ -22,7 +22,7 @@ def test_the_same_rows_in_other_chunks_give_the_same_files(
     assert len(list(first.glob("*.parquet"))) == 3
     assert read_dataset(first) == ROWS
     for chunk_bytes in (1, 70, 250):
-        monkeypatch.setattr(snapshot_writer, "_CHUNK_BYTES", chunk_bytes)
+        monkeypatch.setattr("raylm.data.snapshots.chunks.CHUNK_BYTES", chunk_bytes)
         assert read_files(save_object(ROWS, tmp_path / str(chunk_bytes)).parent) == read_files(first.parent)
     assert save_object(ROWS[::-1], tmp_path).name != first.name
 

@@ -9,7 +9,11 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
+from raylm.config.data import DataConfig
+from raylm.data.copies.columns import RowReader
+from raylm.data.detection.resolve import SourceFile
 from raylm.data.files.readers import has_plain_lines, read_rows
+from raylm.data.prompts import PromptUse
 from raylm.data.streaming.index import _join_ranges
 from raylm.data.streaming.pieces import DataPiece, copy_rows, parse_piece, read_range, scan_range
 from raylm.data.tokenization.raw_tables import build_raw_table
@@ -61,7 +65,8 @@ def test_ranges_have_the_rows_of_the_file(file: Path, content: bytes, piece_byte
 @given(CONTENTS, st.integers(1, 60))
 def test_copies_have_the_rows_of_the_file(file: Path, content: bytes, piece_bytes: int) -> None:
     file.write_bytes(content)
-    copies = list(copy_rows(3, str(file), read_rows(str(file)), piece_bytes))
+    whole = RowReader(SourceFile(str(file)), DataConfig(train=str(file)), PromptUse())  # an agent gets every column
+    copies = list(copy_rows(3, whole, read_rows(str(file)), piece_bytes))
     pieces = [piece for piece, _ in copies]
     _assert_rows_of_file(file, pieces, [parse_piece(piece, copy) for piece, copy in copies])
     assert all(piece.num_bytes >= piece_bytes for piece in pieces[:-1])

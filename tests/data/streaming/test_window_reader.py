@@ -246,10 +246,9 @@ def test_tasks_of_ray_data_give_the_result_of_this_process(
     assert _describe(reader.read_all()) == expected
     assert names == ["raylm-index", "raylm-train-0", "raylm-train-1"], "the first window reads only its own rows"
     tokenizer = PieceTokenizer(dataset.base)
-    assert dataset.cache is not None
     for piece, content in zip(dataset.pieces, contents, strict=True):
         tokens = tokenizer.tokenize(PieceSlice(piece, 0, 1), content)
-        cached = decode_table(dataset.cache.read(reader._get_name(piece)))
+        cached = decode_table(dataset.caches[piece.file].read(reader._get_name(piece)))
         assert cached.schema == tokens.table.schema
         assert cached.to_pylist() == tokens.table.to_pylist()
     background = WindowReader(replace(dataset, cache=None), "raylm-train", is_background=True)
@@ -296,8 +295,8 @@ def test_the_first_window_tokenizes_only_its_rows_and_gets_the_tokens_of_whole_p
     dataset = open_file(window_bytes=piece.num_bytes - 1)
     reader = WindowReader(dataset, "test")
     cold = reader.read(0)[0].stored
-    (name,) = dataset.cache.list_names()
-    assert decode_table(dataset.cache.read(name)).num_rows == (piece.num_rows if is_labeled else cold.num_rows)
+    (name,) = dataset.caches[0].list_names()
+    assert decode_table(dataset.caches[0].read(name)).num_rows == (piece.num_rows if is_labeled else cold.num_rows)
     assert reader.read(0)[0].stored["input_ids"] == cold["input_ids"]
     assert reader.num_tokenized == 1
     assert reader.read(1)[1].used == piece.num_rows - cold.num_rows

@@ -14,6 +14,7 @@ from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.console.progress import RunProgress
 from raylm.data.batching.reader import StepReader
+from raylm.data.copies.places import locate_caches
 from raylm.data.streaming.piece_tokenizer import PieceTokenizer
 from raylm.data.streaming.window_reader import WindowReader
 from raylm.data.tokenization.table import gather_sequences
@@ -99,10 +100,10 @@ def test_a_pair_stays_together_and_is_read_once_for_its_reference(
     batches = StepReader(store, plan).iter_missing_rows(known, num_tokens=256)
     assert sorted(digest for batch in batches for digest in store.digests[batch.rows].tolist()) == sorted(found)[3:]
 
-    own, shared = make_reference_caches(config, RunDir(tmp_path))
+    own, shared = make_reference_caches(config, RunDir(tmp_path), [f"{tmp_path}/cache"])
     assert own.key == shared.key
     other = build_tiny_model(tmp_path / "other", initializer_range=0.2)
-    assert make_reference_caches(make_config(other, tmp_path, *settings), RunDir(tmp_path))[0].key != own.key
+    assert make_reference_caches(make_config(other, tmp_path, *settings), RunDir(tmp_path), [None])[0].key != own.key
 
 
 def test_too_many_bad_rows_in_the_first_window_fail_before_others_are_read(
@@ -288,12 +289,13 @@ def test_prompts_leave_room_for_their_completions(objective: str, tiny_model_dir
 
 
 def test_the_reference_cache_follows_its_setting_and_the_models_numerics(tiny_model_dir: Path, tmp_path: Path) -> None:
-    def make(*settings: str) -> tuple[Cache, ...]:
-        return make_reference_caches(
-            make_config(tiny_model_dir, tmp_path, "objective.name=dpo", *settings), RunDir(tmp_path)
-        )
+    def make(*settings: str, files: tuple[str, ...] = ("/a.csv",)) -> tuple[Cache, ...]:
+        config = make_config(tiny_model_dir, tmp_path, "objective.name=dpo", *settings)
+        return make_reference_caches(config, RunDir(tmp_path), locate_caches(files, config.data.cache, "s3://runs"))
 
     assert make(f"cache={tmp_path}/mine")[1].root == f"{tmp_path}/mine"
+    assert make("cache=true", files=("s3://runs/a.csv",))[1].root == "s3://runs/.raylm-cache"
+    assert len(make("cache=true", files=("s3://runs/a.csv", "/b.csv"))) == 1
     assert len(make("data.cache=false")) == 1
     assert make("objective.name=sft") == ()
     assert len({make(setting)[0].key for setting in ("method=full", "method=qlora", "model.attention=sdpa")}) == 3

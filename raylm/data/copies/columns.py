@@ -1,0 +1,246 @@
+"""Removes the columns that the model, rewards and judges don't use from rows that are about to be copied.
+
+A column is unused if its row reads the same without it. Trying that needs no knowledge of formats or `columns`, and a
+copy can't train differently from its source. The cost is that a row with unused columns is parsed twice more.
+"""
+
+import json
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from functools import cached_property
+from itertools import chain, islice
+from typing import Any, NamedTuple
+
+from raylm.config.data import DataConfig
+from raylm.data.detection.resolve import NUM_FIRST_ROWS, SourceFile
+from raylm.data.detection.rows import parse_text
+from raylm.data.files.readers import RawRow
+from raylm.data.files.table_rows import dump_row
+from raylm.data.formats.content import has_value, load_row
+from raylm.data.formats.hashes import hash_conversation
+from raylm.data.formats.parse import ParsedRow
+from raylm.data.formats.parse_prompts import choose_prompt_format, parse_prompt_row
+from raylm.data.formats.renaming import get_mapped_columns, rename_columns
+from raylm.data.problems import DropReason, as_row_problem
+from raylm.data.prompts import DatasetPrompt, PromptParser, PromptUse, serialize_reward_arguments
+from raylm.data.schema import Message, SpelledFloat
+from raylm.utils.keys import compute_key
+
+_DECODER = json.JSONDecoder(parse_float=SpelledFloat)
+"""Reads a row so that writing it again changes no cell."""
+_STAND_IN = {"omitted": True}
+"""Counts as a value, so that its column is still reported as unused, but never as content."""
+
+
+class _Rejection(NamedTuple):
+    reason: DropReason
+    problem: str
+
+
+@dataclass(frozen=True)
+class RowReader:
+    """How a command reads a file's rows.
+
+    Attributes:
+        use: Set if they're read as prompts.
+        reward_columns: The columns that a prompt's rewards, environment or agent can read. None means all.
+    """
+
+    file: SourceFile
+    config: DataConfig
+    use: PromptUse | None = None
+    reward_columns: frozenset[str] | None = None
+
+    @property
+    def needs_all_columns(self) -> bool:
+        """Whether the user's code may read any column."""
+        return self.use is not None and self.reward_columns is None
+
+    def compute_key(self) -> str:
+        """Returns a digest of the settings that decide which columns are used."""
+        file = self.file
+        layout = (file.format, file.columns, file.aliases, sorted(file.checked_columns or ()), file.options.plain)
+        if self.use is None:
+            return compute_key(layout, self.config.role_map)
+        use = (sorted(self.reward_columns or ()), self.use.has_kwargs, self.use.has_rewards)
+        return compute_key(layout, self.config.role_map, use, self.config.template, self.config.system)
+
+    def read(self, text: str, declared_format: str) -> tuple[object, ...]:
+        """Returns all that the command takes from a row, for comparing. If it's rejected, the reason comes first."""
+        try:
+            if self.use is None:
+                return _describe(parse_text(text, declared_format, self.file, self.config.role_map))
+            prompt, arguments = self._read_prompt(text, declared_format)
+            return prompt, self._select_arguments(arguments)
+        except Exception as error:
+            return _reject(error), self._read_for_search(text, declared_format)
+
+    def identify_prompt(self, raw: RawRow) -> tuple[str, int] | None:
+        """Returns what identifies a prompt and covers its unused columns too: all its reward arguments, and the last of
+        its `SplitHashes.prefixes`. None if it's rejected."""
+        try:
+            prompt, arguments = self._read_prompt(raw.text or "", raw.format)
+        except Exception:
+            return None
+        system = {"role": "system", "content": self.config.system}
+        turns = [turn for turn in _list_messages(prompt) if turn != system]
+        return arguments, hash_conversation(turns, [raw.text or ""]).prefixes[-1]
+
+    def clear_arguments(self, arguments: str) -> str:
+        """Returns a prompt's reward arguments (`serialize_reward_arguments`) with null in the unused columns."""
+        if self.reward_columns is None or not arguments:
+            return arguments
+        loaded = json.loads(arguments)
+        for key in loaded.keys() & {"columns", "mapped"}:
+            loaded[key] = {name: cell if name in self.reward_columns else None for name, cell in loaded[key].items()}
+        return json.dumps(loaded, ensure_ascii=False)
+
+    def _select_arguments(self, arguments: str) -> dict[str, Any]:
+        loaded: dict[str, Any] = json.loads(arguments)
+        for key in ("columns", "mapped"):
+            cells = loaded.get(key, {})
+            loaded[key] = {name: cells[name] for name in self.reward_columns or () if name in cells}
+        return loaded
+
+    def _read_prompt(self, text: str, declared_format: str) -> tuple[DatasetPrompt, str]:
+        row = self._parser.load(text)
+        prompt = self._parser.build_prompt(row, declared_format)
+        options = {"tools": list(prompt.tools), "chat_template_kwargs": prompt.chat_template_kwargs}
+        return prompt, serialize_reward_arguments(row, self._parser.load_mapped(text), _list_messages(prompt), options)
+
+    def _read_for_search(self, text: str, declared_format: str) -> object:
+        """The search for near duplicates also takes rows without a completion."""
+        file = self.file
+        format_name = choose_prompt_format(file.format, declared_format, file.columns)
+        try:
+            row = rename_columns(load_row(text, plain=file.options.plain), file.columns, file.aliases)
+            return _describe(parse_prompt_row(row, format_name, self.config.role_map))
+        except Exception:
+            return None
+
+    @cached_property
+    def _parser(self) -> PromptParser:
+        assert self.use is not None
+        file = self.file
+        config = self.config
+        return PromptParser(
+            file.format, file.columns, config.template, config.role_map, config.system, "last", file=file, use=self.use
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class ColumnFilter:
+    """Leaves out a file's unused columns. The result for a row depends on no other row than those given to `fit`.
+
+    Attributes:
+        readers: Every way in which the copy will be read.
+        used: The columns that the first rows use. Other rows keep them too, and any more that they need.
+        unused: The first rows' other columns.
+        keeps_names: Whether an unused column gets a stand-in, rather than being removed.
+    """
+
+    readers: tuple[RowReader, ...]
+    used: frozenset[str] = frozenset()
+    unused: frozenset[str] = frozenset()
+    keeps_names: bool = False
+
+    @classmethod
+    def fit(cls, readers: Iterable[RowReader], first_rows: Iterable[RawRow]) -> "ColumnFilter":
+        """Returns the filter for a file that starts with these rows."""
+        fitted = cls(tuple(readers))
+        if fitted._keeps_all:
+            return fitted
+        for raw in first_rows:
+            row = _load_object(raw.text) or {}
+            if names := fitted._list_other_columns(row):
+                unused = fitted._find_unused(row, names, raw.format, fitted._read(raw.text or "", raw.format))
+                used = fitted.used.union(set(names).difference(unused))
+                fitted = replace(fitted, used=used, unused=fitted.unused.union(unused) - used)
+        return fitted
+
+    def apply(self, raw: RawRow) -> RawRow:
+        """Returns a row without its unused columns. A row whose columns can't be told apart keeps only its problem."""
+        if raw.text is None or self._keeps_all:
+            return raw
+        row = _load_object(raw.text)
+        names = self._list_other_columns(row or {})
+        if row is not None and not names:
+            return raw
+        expected = self._read(raw.text, raw.format)
+        for text in self._propose(row, names, raw.format, expected) if row else ():
+            if self._read(text, raw.format) == expected:
+                return replace(raw, text=text)
+        rejection = expected[0][0]
+        return replace(raw, text=None, problem=rejection.problem) if isinstance(rejection, _Rejection) else raw
+
+    @property
+    def _keeps_all(self) -> bool:
+        return not self.readers or any(reader.needs_all_columns for reader in self.readers)
+
+    def _propose(
+        self, row: Mapping[str, Any], names: Sequence[str], declared_format: str, expected: object
+    ) -> Iterator[str]:
+        yield self._leave_out(row, names)
+        unused = self._find_unused(row, names, declared_format, expected)
+        yield self._leave_out(row, unused)
+        yield _clear(row, unused)  # a column's name alone can decide the format, or be part of an error
+
+    def _find_unused(
+        self, row: Mapping[str, Any], names: Sequence[str], declared_format: str, expected: object
+    ) -> list[str]:
+        """Returns as many of the columns as can be cleared together. Halving keeps this quick for a wide row."""
+        unused: list[str] = []
+        groups = [names]
+        while groups:
+            group = groups.pop()
+            if self._read(_clear(row, [*unused, *group]), declared_format) == expected:
+                unused += group
+            elif middle := len(group) // 2:
+                groups += [group[:middle], group[middle:]]
+        return unused
+
+    def _list_other_columns(self, row: Mapping[str, Any]) -> list[str]:
+        return [name for name, cell in row.items() if name not in self.used and has_value(cell)]
+
+    def _leave_out(self, row: Mapping[str, Any], names: Iterable[str]) -> str:
+        stand_ins = dict.fromkeys(names, _STAND_IN)
+        if self.keeps_names:
+            return dump_row({**row, **stand_ins})
+        mapped = {name for reader in self.readers for name in get_mapped_columns(reader.file.columns)}
+        cleared = {**row, **dict.fromkeys(stand_ins)}  # a dataset must have the columns that `columns` names
+        return dump_row({name: cell for name, cell in cleared.items() if name in mapped or name not in stand_ins})
+
+    def _read(self, text: str, declared_format: str) -> list[tuple[object, ...]]:
+        return [reader.read(text, declared_format) for reader in self.readers]
+
+
+def fit_to_rows(reader: RowReader, rows: Iterable[RawRow]) -> tuple[ColumnFilter, Iterator[RawRow]]:
+    """Returns the filter for a file's rows, and all those rows, of which it has read the first."""
+    remaining = iter(rows)
+    first_rows = list(islice(remaining, NUM_FIRST_ROWS))
+    return ColumnFilter.fit([reader], first_rows), chain(first_rows, remaining)
+
+
+def _load_object(text: str | None) -> dict[str, Any] | None:
+    try:
+        row = _DECODER.decode(text or "")
+    except (ValueError, RecursionError):
+        return None
+    return row if isinstance(row, dict) else None
+
+
+def _clear(row: Mapping[str, Any], names: Iterable[str]) -> str:
+    return dump_row({**row, **dict.fromkeys(names)})
+
+
+def _describe(row: ParsedRow) -> tuple[object, ...]:
+    return replace(row, ignored_keys=(), ignored_columns=()), row.has_text_prompt, row.may_be_chat
+
+
+def _reject(error: Exception) -> _Rejection:
+    problem = as_row_problem(error)
+    return _Rejection(problem.reason, str(problem))
+
+
+def _list_messages(prompt: DatasetPrompt) -> list[Message]:
+    return list(prompt.messages) if prompt.text is None else [{"role": "user", "content": prompt.text}]
