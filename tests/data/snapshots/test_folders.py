@@ -93,3 +93,20 @@ def test_the_limit_leaves_room_for_the_sample() -> None:
     assert count_needed_rows(None, 0.5) is None
     assert count_needed_rows(10, 1.0) == 10
     assert count_needed_rows(10, 0.5) == 240
+
+
+def test_a_commands_snapshot_is_whole_but_private(tmp_path: Path) -> None:
+    (tmp_path / ".out.jsonl.datasets").mkdir(mode=0o755)
+    rows = [{"text": "a", "email": "b"}]
+    snapshot = call(tmp_path / "out.jsonl", rows)
+    assert read_dataset(snapshot) == rows
+    assert snapshot.parent.stat().st_mode & 0o777 == 0o700
+
+
+def test_a_temporary_snapshot_only_outlives_a_streams_interrupted_call(tmp_path: Path) -> None:
+    options = {"is_shared": True, "is_temporary": True}
+    assert not call(tmp_path / "out", [{"text": "a"}], is_interrupted=True, **options).exists()
+    unfinished = call(tmp_path / "out", stream("ab"), is_interrupted=True, **options)
+    assert read_texts(unfinished) == "ab"
+    assert call(tmp_path / "out", stream("ba"), **options) == unfinished
+    assert not list(unfinished.parent.iterdir())

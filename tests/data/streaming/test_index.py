@@ -69,7 +69,7 @@ def test_only_files_that_cannot_be_read_from_the_middle_are_copied(tmp_path: Pat
     make_piece_source(tmp_path, write_rows(tmp_path / "a.jsonl", make_texts(range(30)))).list_pieces()
     assert not (tmp_path / "cache" / "rows").exists()
     pieces = make_piece_source(tmp_path, write_rows(tmp_path / "a.jsonl.gz", make_texts(range(30)))).list_pieces()
-    assert {file.name for file in (tmp_path / "cache" / "rows").iterdir()} == {piece.digest for piece in pieces}
+    assert len(list((tmp_path / "cache" / "rows").iterdir())) == len(pieces) > 1
 
 
 def test_max_rows_counts_the_files_of_each_dataset_together(tmp_path: Path) -> None:

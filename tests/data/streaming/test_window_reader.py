@@ -251,7 +251,7 @@ def test_tasks_of_ray_data_give_the_result_of_this_process(
         cached = decode_table(dataset.caches[piece.file].read(reader._get_name(piece)))
         assert cached.schema == tokens.table.schema
         assert cached.to_pylist() == tokens.table.to_pylist()
-    background = WindowReader(replace(dataset, cache=None), "raylm-train", is_background=True)
+    background = WindowReader(replace(dataset, caches={}), "raylm-train", is_background=True)
     assert _describe([reader.read(0), background.read(1), *reader.read_all(first=2)]) == expected
     (tmp_path / "in" / "c.parquet").rename(tmp_path / "c.parquet")
     with pytest.raises(DataError, match=r"c\.parquet: cannot be read") as caught:
@@ -273,7 +273,7 @@ def test_a_task_reads_its_own_piece_unless_only_this_node_has_a_copy(
     executions = []
     monkeypatch.setattr("ray.data.Dataset.set_name", lambda self, name: executions.append(self))
     for is_background in (False, True):
-        reader = WindowReader(replace(dataset, cache=None), "raylm-train", is_background=is_background)
+        reader = WindowReader(replace(dataset, caches={}), "raylm-train", is_background=is_background)
         assert _describe(reader.read_all()) == _read_plainly(dataset)
         assert ("FlatMap(read_pieces)->MapBatches(tokenize_piece)" in executions[-1].stats()) == is_fused
 
