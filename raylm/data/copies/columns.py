@@ -1,7 +1,7 @@
 """Removes the columns that the model, rewards and judges don't use from rows that are about to be copied.
 
-A column is unused if its row reads the same without it. Trying that needs no knowledge of formats or `columns`, and a
-copy can't train differently from its source. The cost is that a row with unused columns is parsed twice more.
+A column is unused if its row reads the same without it. Trying that needs no knowledge of formats or `columns`, but
+parses the row twice. So rows skip it if they have the same layout as a first row whose parser ignored those columns.
 """
 
 import json
@@ -12,18 +12,20 @@ from itertools import chain, islice
 from typing import Any, NamedTuple
 
 from raylm.config.data import DataConfig
+from raylm.data.detection.columns import FORMAT_KEYS
 from raylm.data.detection.resolve import NUM_FIRST_ROWS, SourceFile
-from raylm.data.detection.rows import parse_text
+from raylm.data.detection.rows import parse_raw_row, parse_text
 from raylm.data.files.readers import RawRow
 from raylm.data.files.table_rows import dump_row
 from raylm.data.formats.content import has_value, load_row
 from raylm.data.formats.hashes import hash_conversation
+from raylm.data.formats.images import PLACEHOLDER
 from raylm.data.formats.parse import ParsedRow
 from raylm.data.formats.parse_prompts import choose_prompt_format, parse_prompt_row
 from raylm.data.formats.renaming import get_mapped_columns, rename_columns
-from raylm.data.problems import DropReason, as_row_problem
+from raylm.data.problems import DropReason, RowProblem, as_row_problem
 from raylm.data.prompts import DatasetPrompt, PromptParser, PromptUse, serialize_reward_arguments
-from raylm.data.schema import Message, SpelledFloat
+from raylm.data.schema import Message, SpelledFloat, load_json
 from raylm.utils.keys import compute_key
 
 _DECODER = json.JSONDecoder(parse_float=SpelledFloat)
@@ -35,6 +37,12 @@ _STAND_IN = {"omitted": True}
 class _Rejection(NamedTuple):
     reason: DropReason
     problem: str
+
+
+class _Layout(NamedTuple):
+    declared_format: str
+    columns: tuple[str, ...]
+    left_out: tuple[str, ...]
 
 
 @dataclass(frozen=True)
@@ -74,6 +82,14 @@ class RowReader:
             return prompt, self._select_arguments(arguments)
         except Exception as error:
             return _reject(error), self._read_for_search(text, declared_format)
+
+    def list_ignored_columns(self, raw: RawRow) -> set[str]:
+        """Returns the columns that make no difference to any row with the same layout, whatever their values."""
+        file = self.file
+        ignored: set[str] = set()
+        if self.use is None and (row := parse_raw_row(raw, file, self.config.role_map).row):
+            ignored = set(row.ignored_columns).difference(FORMAT_KEYS, file.aliases)
+        return ignored if file.checked_columns is None else ignored & file.checked_columns
 
     def identify_prompt(self, raw: RawRow) -> tuple[str, int] | None:
         """Returns what identifies a prompt and covers its unused columns too: all its reward arguments, and the last of
@@ -136,12 +152,14 @@ class ColumnFilter:
         readers: Every way in which the copy will be read.
         used: The columns that the first rows use. Other rows keep them too, and any more that they need.
         unused: The first rows' other columns.
+        known_layouts: The rows that needn't be tried.
         keeps_names: Whether an unused column gets a stand-in, rather than being removed.
     """
 
     readers: tuple[RowReader, ...]
     used: frozenset[str] = frozenset()
     unused: frozenset[str] = frozenset()
+    known_layouts: frozenset[_Layout] = frozenset()
     keeps_names: bool = False
 
     @classmethod
@@ -156,6 +174,8 @@ class ColumnFilter:
                 unused = fitted._find_unused(row, names, raw.format, fitted._read(raw.text or "", raw.format))
                 used = fitted.used.union(set(names).difference(unused))
                 fitted = replace(fitted, used=used, unused=fitted.unused.union(unused) - used)
+                if layout := fitted._find_known_layout(raw, row):
+                    fitted = replace(fitted, known_layouts=fitted.known_layouts | {layout})
         return fitted
 
     def apply(self, raw: RawRow) -> RawRow:
@@ -166,6 +186,8 @@ class ColumnFilter:
         names = self._list_other_columns(row or {})
         if row is not None and not names:
             return raw
+        if row and _Layout(raw.format, tuple(row), tuple(names)) in self.known_layouts and _is_ordinary(raw.text):
+            return replace(raw, text=self._leave_out(row, names))
         expected = self._read(raw.text, raw.format)
         for text in self._propose(row, names, raw.format, expected) if row else ():
             if self._read(text, raw.format) == expected:
@@ -176,6 +198,15 @@ class ColumnFilter:
     @property
     def _keeps_all(self) -> bool:
         return not self.readers or any(reader.needs_all_columns for reader in self.readers)
+
+    def _find_known_layout(self, raw: RawRow, row: Mapping[str, Any]) -> _Layout | None:
+        names = self._list_other_columns(row)
+        layout = _Layout(raw.format, tuple(row), tuple(names))
+        if layout in self.known_layouts:
+            return layout
+        is_ignored = all(reader.list_ignored_columns(raw).issuperset(names) for reader in self.readers)
+        is_same = self._read(self._leave_out(row, names), raw.format) == self._read(raw.text or "", raw.format)
+        return layout if is_ignored and is_same else None
 
     def _propose(
         self, row: Mapping[str, Any], names: Sequence[str], declared_format: str, expected: object
@@ -227,6 +258,15 @@ def _load_object(text: str | None) -> dict[str, Any] | None:
     except (ValueError, RecursionError):
         return None
     return row if isinstance(row, dict) else None
+
+
+def _is_ordinary(text: str) -> bool:
+    """Whether nothing in a row, such as a repeated key, could reject it from any column."""
+    try:
+        load_json(text)
+    except (RowProblem, ValueError, RecursionError):
+        return False
+    return PLACEHOLDER not in text
 
 
 def _clear(row: Mapping[str, Any], names: Iterable[str]) -> str:

@@ -131,12 +131,13 @@ def test_late_and_bad_rows_keep_only_what_they_need(runs: Runs) -> None:
     ]
     settings = {"data.on_bad_row": "quarantine"}
     broken = [f'{{"email": "{MARKER}", "question"', json.dumps([MARKER])]
+    broken.append(f'{{"question": "a", "question": "b", "answer": "c", "email": "{MARKER}"}}')
     expected = runs.prepare(runs.write("rows.jsonl", [*rows, *broken]), settings)
     copied = runs.prepare(runs.write("rows.jsonl.gz", [*rows, *broken]), settings)
     saved = runs.prepare(rows, settings)
     assert describe(copied) == describe(saved) == describe(expected)
     problems = [[(row.reason, row.problem) for row in data.report.rejected] for data in (expected, copied, saved)]
-    assert len(problems[0]) == 4
+    assert len(problems[0]) == 5
     assert problems[1:] == [problems[0], problems[0][:2]]
     assert runs.find(MARKER) == []
 
