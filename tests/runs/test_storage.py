@@ -312,19 +312,24 @@ def test_a_run_that_its_callback_ended_is_finished(train: Train, tmp_path: Path)
     assert train(*settings).steps == 3
 
 
-def test_machines_share_the_cache_in_storage_path(train: Train, tiny_model_dir: Path, tmp_path: Path) -> None:
-    file = tmp_path / "rows.json"
+def test_machines_share_the_cache_for_data_in_the_runs_bucket(
+    train: Train, tiny_model_dir: Path, tmp_path: Path
+) -> None:
+    file = "s3://data/rows.json"
+    parse_path(file).write_bytes((tmp_path / "rows.json").read_bytes())
+    in_bucket = (f"data.train={file}", f"data.eval={file}")
     cache = parse_path("s3://data/runs/.raylm-cache")
-    raylm.plan(model=str(tiny_model_dir), data=str(file), storage_path="s3://data/runs", num_workers=1)
+    raylm.plan(model=str(tiny_model_dir), data=file, storage_path="s3://data/runs", num_workers=1)
     assert not read_files(cache)
-    train("max_steps=1")
+    train("max_steps=1", *in_bucket)
     assert {name.partition("/")[0] for name in read_files(cache)} == {"pieces", "rows", "tokens"}
     assert not list(tmp_path.glob("machine-0/raylm-*/data"))
     assert "cache: true" in (parse_path(URI) / "config.yaml").read_text(), "it would follow another storage_path"
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(PieceTokenizer, "tokenize", lambda *_, **__: 1 / 0)
-        assert train("max_steps=2").steps == 2
+        assert train("max_steps=2", *in_bucket).steps == 2
     delete_path(cache)
+    RunDir(tmp_path, uri=URI).snapshots.delete_kept_rows()
     assert raylm.explain(URI, step=1)
     task = EvaluatedRows([ComparedRow(0, "", RowText("Hello"))])
     assert not search_training_rows(Ancestor(URI, started=0), {"a": task}, None)["a"].problem

@@ -1,6 +1,7 @@
 """Copies of rows lack their unused columns, and still train like their source."""
 
 import json
+from io import BytesIO
 from pathlib import Path
 from typing import Any
 
@@ -14,6 +15,7 @@ from raylm.runs.run_dir import HELD_OUT_FILE
 from raylm.training.data.datasets import PreparedData, prepare_data
 from raylm.training.resolve import resolve
 from raylm.training.snapshots import snapshot_into_run
+from raylm.ui.fine_tuning.uploads import UploadStore
 from tests.data.support import chat, write_rows
 from tests.support.markers import MARKER, find_text, read_folder
 from tests.support.tables import read_dataset
@@ -151,6 +153,15 @@ def test_other_columns_get_their_own_copy(runs: Runs) -> None:
         expected = describe(runs.prepare(runs.write("rows.jsonl", rows), settings))
         assert describe(runs.prepare(str(runs.folder / "rows.csv"), settings)) == expected
         assert describe(runs.prepare(frame, settings)) == expected
+
+
+def test_a_deleted_upload_leaves_no_copy(runs: Runs, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("HF_HOME", str(runs.folder / "home"))
+    store = UploadStore(runs.folder / "home/runs")
+    upload = store.add("rows.csv", BytesIO(b"question,answer\nask,say\n"), max_mib=1)
+    assert runs.prepare(str(store.locate(upload)), {"data.cache": True, "data.eval_ratio": None}).report.used == 1
+    store.delete(upload)
+    assert not any(name.startswith("raylm-") and "/data/" in name for name in read_folder(runs.folder / "home"))
 
 
 def test_digests_cover_the_unused_columns(runs: Runs) -> None:
