@@ -144,7 +144,8 @@ class FileDataset:
         for number, source in enumerate(self.sources):
             unused = read_unused_columns(source.path)
             where = f"{self.setting}.{number}"
-            if needed := sorted(set(unused).intersection(self.reward_columns or ())):
+            unmapped = set(self.reward_columns or ()).difference(source.columns)
+            if needed := sorted(unmapped.intersection(unused)):
                 problem = f"was saved without {join_names(map(describe_column, needed))}, which no reward used then."
                 raise DataError(where, problem, "Restore the rewards, or pass the rows to a new run.")
             if unused:

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from raylm.cluster.ray_jobs import exclude_from_uploads
 from raylm.errors import DataError
-from raylm.storage.files import get_user_cache
+from raylm.storage.files import get_user_cache, name_user_cache
 from raylm.storage.filesystem import as_os_error, format_path, resolve_location
 from raylm.storage.paths import AnyPath, delete_path, list_names, parse_path, write_file
 
@@ -44,8 +44,7 @@ class Cache:
         """Creates the cache folder, or raises DataError if its location is unreachable or read-only."""
         try:
             with as_os_error():
-                folder = self._open()
-                folder.mkdir(parents=True, exist_ok=True)
+                folder = self._make_folder()
                 if isinstance(folder, Path):
                     exclude_from_uploads(folder)
                 elif not folder.is_dir():  # in object storage, only a write shows that the bucket is usable
@@ -83,9 +82,15 @@ class Cache:
         """Stores a file, or replaces it. Raises OSError, for example if the disk is full."""
         stored = content + _compute_checksum(name, content)
         with as_os_error():
-            folder = self._open()
-            folder.mkdir(parents=True, exist_ok=True)
-            write_file(folder / name, stored)
+            write_file(self._make_folder() / name, stored)
+
+    def _make_folder(self) -> AnyPath:
+        folder = self._open()
+        user_cache = folder.parent.parent
+        if isinstance(user_cache, Path) and user_cache.name == name_user_cache():
+            user_cache.mkdir(mode=0o700, parents=True, exist_ok=True)  # a trial's node may not have the driver's yet
+        folder.mkdir(parents=True, exist_ok=True)
+        return folder
 
     def _open(self) -> AnyPath:
         return parse_path(self.root) / self.key

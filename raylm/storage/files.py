@@ -17,10 +17,15 @@ LFS_START = b"version https://git-lfs."
 """First bytes of a Git LFS pointer."""
 
 
+def name_user_cache() -> str:
+    """Returns the name of this user's cache folder."""
+    return f"raylm-{os.geteuid()}"
+
+
 def locate_user_cache() -> Path:
     """Returns the cache's path on this node, without creating it. Users get one each, because labs share HF_HOME."""
     for base in filter(None, (os.environ.get("HF_HOME"), os.environ.get("XDG_CACHE_HOME") or "~/.cache")):
-        root = Path(os.path.expandvars(os.path.expanduser(base)), f"raylm-{os.geteuid()}").absolute()
+        root = Path(os.path.expandvars(os.path.expanduser(base)), name_user_cache()).absolute()
         existing = next(path for path in (root, *root.parents) if os.path.exists(path))
         if os.access(existing, os.W_OK):  # not a trial write, or a full disk would move the cache mid-run
             break

@@ -110,3 +110,9 @@ def test_a_cache_that_cannot_be(
     monkeypatch.setenv("AWS_ENDPOINT_URL", "http://127.0.0.1:9")
     with pytest.raises(DataError, match="cannot be used for the cache"):
         Cache("s3://data/x", "key").create()
+
+
+def test_the_users_cache_is_private_on_a_node_that_lacks_it(tmp_path: Path) -> None:
+    user_cache = tmp_path / f"raylm-{os.geteuid()}"
+    Cache(str(user_cache / "data"), "rows").write("name", b"rows")
+    assert user_cache.stat().st_mode & 0o777 == 0o700

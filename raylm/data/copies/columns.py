@@ -166,7 +166,7 @@ class ColumnFilter:
     def fit(cls, readers: Iterable[RowReader], first_rows: Iterable[RawRow]) -> "ColumnFilter":
         """Returns the filter for a file that starts with these rows."""
         fitted = cls(tuple(readers))
-        if fitted._keeps_all:
+        if fitted.keeps_all:
             return fitted
         for raw in first_rows:
             row = _load_object(raw.text) or {}
@@ -178,9 +178,14 @@ class ColumnFilter:
                     fitted = replace(fitted, known_layouts=fitted.known_layouts | {layout})
         return fitted
 
+    @property
+    def keeps_all(self) -> bool:
+        """Whether any column may be used."""
+        return not self.readers or any(reader.needs_all_columns for reader in self.readers)
+
     def apply(self, raw: RawRow) -> RawRow:
         """Returns a row without its unused columns. A row whose columns can't be told apart keeps only its problem."""
-        if raw.text is None or self._keeps_all:
+        if raw.text is None or self.keeps_all:
             return raw
         row = _load_object(raw.text)
         names = self._list_other_columns(row or {})
@@ -194,10 +199,6 @@ class ColumnFilter:
                 return replace(raw, text=text)
         rejection = expected[0][0]
         return replace(raw, text=None, problem=rejection.problem) if isinstance(rejection, _Rejection) else raw
-
-    @property
-    def _keeps_all(self) -> bool:
-        return not self.readers or any(reader.needs_all_columns for reader in self.readers)
 
     def _find_known_layout(self, raw: RawRow, row: Mapping[str, Any]) -> _Layout | None:
         names = self._list_other_columns(row)

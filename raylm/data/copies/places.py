@@ -1,7 +1,9 @@
 """Decides where a dataset's files may be copied, so that no copy has readers that its file lacks."""
 
 import os
+import re
 from collections.abc import Sequence
+from functools import cache, partial
 from pathlib import PurePath
 
 from raylm.storage.cache import CACHE_FOLDER, resolve_cache_root
@@ -10,7 +12,7 @@ from raylm.storage.hub_files import HUB_SCHEME
 
 UPLOADS_FOLDER = ".raylm-ui/files"
 """Where the web UI keeps uploads, each in a folder of its own."""
-_SNAPSHOT_FILES = "datasets/*-*-*/part-*.parquet"
+_IN_SNAPSHOT = re.compile(r"/datasets/[a-z]+-\d+-[0-9a-f-]{16,}/")
 
 
 def locate_caches(paths: Sequence[str], setting: bool | str, storage_path: str | None = None) -> tuple[str | None, ...]:
@@ -25,12 +27,12 @@ def locate_caches(paths: Sequence[str], setting: bool | str, storage_path: str |
     """
     if setting is not True:
         return (resolve_cache_root(setting),) * len(paths)
-    private = resolve_cache_root(True)
+    locate_private_cache = cache(partial(resolve_cache_root, True))
 
     def locate(path: str) -> str | None:
         if storage_path and _may_share(path, storage_path):
             return _locate_shared_cache(storage_path)
-        return None if PurePath(path).match(f"{UPLOADS_FOLDER}/*/*") else private
+        return None if PurePath(path).match(f"{UPLOADS_FOLDER}/*/*") else locate_private_cache()
 
     return tuple(map(locate, paths))
 
@@ -41,7 +43,7 @@ def is_in_bucket(path: str, uri: str) -> bool:
 
 
 def _may_share(path: str, storage_path: str) -> bool:
-    is_snapshot = PurePath(path.partition("?")[0]).match(_SNAPSHOT_FILES)  # its rows came from the driver
+    is_snapshot = _IN_SNAPSHOT.search(path)  # its rows came from the driver
     return get_scheme(path) == HUB_SCHEME or (is_in_bucket(path, storage_path) and not is_snapshot)
 
 

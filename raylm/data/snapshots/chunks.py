@@ -79,11 +79,13 @@ class Chunk:
 
     def drop_unused_columns(self, column_filter: ColumnFilter) -> "Chunk":
         """Returns the chunk with only the columns that the filter keeps."""
+        if column_filter.keeps_all:
+            return self
         lines = self.read_lines()
         copies = [(column_filter.apply(RawRow(0, 0, line.decode())).text or "{}").encode() for line in lines]
-        if copies == lines:
-            return self
         typed = {path: text for path, text in self.typed.items() if path[0] in column_filter.used}
+        if copies == lines:
+            return replace(self, typed=typed)
         return replace(Chunk.of(copies, typed), source_digest=self.source_digest)
 
 

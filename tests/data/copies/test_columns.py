@@ -164,6 +164,12 @@ def test_a_deleted_upload_leaves_no_copy(runs: Runs, monkeypatch: pytest.MonkeyP
     assert not any(name.startswith("raylm-") and "/data/" in name for name in read_folder(runs.folder / "home"))
 
 
+def test_a_snapshot_keeps_no_example_of_an_unused_number(runs: Runs) -> None:
+    runs.prepare(make_rows({"question": "ask N", "answer": 1.5, "phone": 2125550123}), {})
+    assert any(name.endswith("_TYPED") for name in runs.find("1.5"))
+    assert runs.find("2125550123") == []
+
+
 def test_digests_cover_the_unused_columns(runs: Runs) -> None:
     rows = make_rows({"question": "ask N", "answer": "say N"})
     edited = [{**rows[0], "email": "other"}, *rows[1:]]

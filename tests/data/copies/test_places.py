@@ -22,6 +22,7 @@ PRIVATE = "the user's cache"
         (HUB, True, {"storage_path": "gs://bucket"}, "gs://bucket/.raylm-cache"),
         (HUB, True, {"output": "s3://bucket/runs/a/?region=r"}, "s3://bucket/runs/.raylm-cache?region=r"),
         ("s3://bucket/data/a.csv", True, IN_BUCKET, "s3://bucket/runs/.raylm-cache"),
+        ("s3://bucket/datasets/2026-01-05/part-0.parquet", True, IN_BUCKET, "s3://bucket/runs/.raylm-cache"),
         ("s3://bucket/data/a.csv?endpoint_override=other", True, IN_BUCKET, PRIVATE),
         ("s3://bucket/runs/a/datasets/train-0-5d41402abc4b2a76/part-000000.parquet", True, IN_BUCKET, PRIVATE),
         ("s3://other/a.csv", True, IN_BUCKET, PRIVATE),
