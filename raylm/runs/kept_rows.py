@@ -28,7 +28,7 @@ from raylm.data.formats.parse import ParsedRow
 from raylm.data.inspection.convert import to_standalone_object
 from raylm.data.schema import dump_json
 from raylm.data.snapshots.folders import KEPT_PREFIX, SNAPSHOTS_FOLDER, find_digest
-from raylm.data.streaming.pieces import DataPiece, parse_piece
+from raylm.data.streaming.pieces import DataPiece, drop_unused_columns, parse_piece
 from raylm.data.streaming.window_reader import WindowedDataset
 from raylm.data.tokenization.source import TokenizerSource
 from raylm.errors import RaylmError, first_line
@@ -165,7 +165,7 @@ def _parse_pieces(dataset: WindowedDataset, pieces: Sequence[DataPiece]) -> Iter
         file = base.files[piece.file]
         rows = parse_piece(piece, content)
         if base.prompts:  # otherwise, parsing leaves out the unused columns
-            rows = dataset.piece_source.drop_unused_columns(rows)
+            rows = drop_unused_columns(rows, dataset.piece_source.readers)
         for values in rows.drop_columns("file").to_pylist():
             raw = RawRow(**values)
             if base.prompts:

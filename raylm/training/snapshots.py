@@ -91,7 +91,7 @@ def list_readers(
                 reader = dataset.make_reader(number)
                 if dataset.prompts:  # the errors list columns that the snapshot won't have
                     _check_prompts(run.config, dataset, number)
-                readers[reader.compute_key(), reader.needs_all_columns] = reader
+                readers[reader.compute_key()] = reader
     return list(readers.values())
 
 

@@ -70,7 +70,8 @@ class RowReader:
         layout = (file.format, file.columns, file.aliases, sorted(file.checked_columns or ()), file.options.plain)
         if self.use is None:
             return compute_key(layout, self.config.role_map)
-        use = (sorted(self.reward_columns or ()), self.use.has_kwargs, self.use.has_rewards)
+        columns = None if self.reward_columns is None else sorted(self.reward_columns)
+        use = (columns, self.use.has_kwargs, self.use.has_rewards)
         return compute_key(layout, self.config.role_map, use, self.config.template, self.config.system)
 
     def read(self, text: str, declared_format: str) -> tuple[object, ...]:

@@ -19,7 +19,7 @@ import pyarrow as pa
 
 from raylm.cluster.node_calls import call_on_nodes, list_other_nodes
 from raylm.config.data import DataConfig
-from raylm.data.copies.columns import RowReader, fit_to_rows
+from raylm.data.copies.columns import RowReader
 from raylm.data.dataset import FileDataset
 from raylm.data.detection.resolve import SourceFile
 from raylm.data.files.listing import fingerprint_file
@@ -39,7 +39,7 @@ from raylm.data.streaming.pieces import (
     repays_ray_start,
     scan_range,
 )
-from raylm.data.tokenization.raw_tables import RAW_SCHEMA, build_raw_table, select_rows
+from raylm.data.tokenization.raw_tables import RAW_SCHEMA, select_rows
 from raylm.data.tokenization.table import make_row_keys
 from raylm.errors import DataError
 from raylm.storage.cache import Cache
@@ -176,14 +176,6 @@ class PieceSource:
             return pa.concat_tables(parse_piece(piece, content, indices) for piece, content in self.read_pieces(group))
 
         return pa.concat_tables([RAW_SCHEMA.empty_table(), *map_in_threads(read, group_reads(needed))])
-
-    def drop_unused_columns(self, rows: pa.Table) -> pa.Table:
-        """Returns RAW_SCHEMA rows, given in file order, with only their used columns."""
-        tables = [RAW_SCHEMA.empty_table()]
-        for file, group in groupby(rows.to_pylist(), lambda values: values.pop("file")):
-            column_filter, raw_rows = fit_to_rows(self.readers[file], (RawRow(**values) for values in group))
-            tables.append(build_raw_table(file, list(map(column_filter.apply, raw_rows))))
-        return pa.concat_tables(tables)
 
     def digest_source(self, pieces: Sequence[DataPiece], source: int) -> str:
         """Returns a digest of one dataset's text, given the result of `list_pieces`."""

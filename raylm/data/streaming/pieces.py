@@ -168,6 +168,15 @@ def copy_rows(
         yield _build_copy(file, members, size, column_filter)
 
 
+def drop_unused_columns(rows: pa.Table, readers: Sequence[RowReader]) -> pa.Table:
+    """Returns RAW_SCHEMA rows, given in file order, with only their used columns. `readers` has one for each file."""
+    tables = [RAW_SCHEMA.empty_table()]
+    for file, group in groupby(rows.to_pylist(), lambda values: values.pop("file")):
+        column_filter, raw_rows = fit_to_rows(readers[file], (RawRow(**values) for values in group))
+        tables.append(build_raw_table(file, list(map(column_filter.apply, raw_rows))))
+    return pa.concat_tables(tables)
+
+
 def _build_copy(file: int, rows: list[RawRow], size: int, column_filter: ColumnFilter) -> tuple[DataPiece, bytes]:
     # The rows are hashed, and not the compressed bytes, which can change with the version of Arrow.
     text = "".join(f"{row.index} {row.line} {row.format} {row.problem} {row.text}\0" for row in rows)

@@ -22,6 +22,7 @@ from raylm.data.batching.split import HeldOutRows, select_held_out, select_part
 from raylm.data.inspection.convert import format_prompt_rows, format_standalone_rows
 from raylm.data.prompts import PromptOptions
 from raylm.data.streaming.piece_tokenizer import TOKENS_VERSION
+from raylm.data.streaming.pieces import drop_unused_columns
 from raylm.data.streaming.window_reader import WindowedDataset, WindowReader, split_into_windows, tokenize_all
 from raylm.data.tokenization.report import DataReport
 from raylm.data.tokenization.table import TokenTable
@@ -329,7 +330,7 @@ def _write_held_out(data: PreparedData, held_out: HeldOutRows, table: TokenTable
     source = data.dataset.piece_source
     rows = source.read_rows(data.dataset.pieces, keys[order[:_MAX_STORED_ROWS]])
     if prompts := data.dataset.base.prompts:
-        write_atomically(file, format_prompt_rows(source.drop_unused_columns(rows), source.files, prompts.use))
+        write_atomically(file, format_prompt_rows(drop_unused_columns(rows, source.readers), source.files, prompts.use))
     else:
         write_atomically(file, format_standalone_rows(rows, source.files, source.config.role_map))
 
