@@ -14,6 +14,7 @@ import numpy as np
 from raylm.config.data import DataConfig
 from raylm.config.evaluation import EvaluateConfig, TaskConfig
 from raylm.data.batching.micro_batches import MicroBatch, PackingOptions, plan_micro_batches
+from raylm.data.copies.columns import ColumnFilter
 from raylm.data.dataset import FileDataset
 from raylm.data.detection.resolve import SourceFile
 from raylm.data.formats.reasoning import CompletionReader, close_reasoning
@@ -69,7 +70,7 @@ class LoglikelihoodScorer(ABC):
         from raylm.models.greedy import build_samples, split_last_turn
 
         sequences = self._tokenize_rows(rows)
-        lines = {row.number: _start_line(row) for row in rows}
+        lines = {row.number: _start_line(row, self._show_row(row)) for row in rows}
         rows_by_id = {row.number: row for row in rows}
         sample_turns = {}
         ids_by_row: dict[int, list[int]] = {}
@@ -213,13 +214,18 @@ class LoglikelihoodScorer(ABC):
     def _tokenize_rows(self, rows: Sequence[SourceRow]) -> list[dict[str, Any]]:
         return list(self._dataset.tokenize((row.file, replace(row.raw, index=row.number)) for row in rows).to_pylist())
 
+    def _show_row(self, row: SourceRow) -> str:
+        """Returns the beginning of a row without its unused columns, for its result."""
+        column_filter = ColumnFilter((self._dataset.make_reader(row.file),))
+        return (column_filter.apply(row.raw).text or "")[:SHOWN_CHARS]
+
     def _rank_pair(self, row: SourceRow, pair: Sequence[TokenSequence], scores: Sequence[float]) -> RowResult:
         """Returns a pair's result. The chosen side comes first, and a tie counts as wrong."""
         chosen, rejected = scores
         ids = [side.input_ids[side.loss_mask].tolist() for side in pair]
         choices = self._tokenizer.batch_decode(ids, skip_special_tokens=True)
         line: RowResult = {
-            "question": (row.raw.text or "")[:SHOWN_CHARS],
+            "question": self._show_row(row),
             "choices": choices,
             "expected": 0,
             "answer": 0 if chosen > rejected else 1,
@@ -318,9 +324,9 @@ def _choose_answer(task: TaskConfig, question: Question, likelihoods: Sequence[L
     }
 
 
-def _start_line(row: SourceRow) -> RowResult:
-    """Returns the result of a dataset row before its assistant turns are scored. It has the beginning of the row."""
-    return {"id": row.number, "question": (row.raw.text or "")[:SHOWN_CHARS], "nats": 0.0, "tokens": 0, "bytes": 0}
+def _start_line(row: SourceRow, shown: str) -> RowResult:
+    """Returns the result of a dataset row before its assistant turns are scored."""
+    return {"id": row.number, "question": shown, "nats": 0.0, "tokens": 0, "bytes": 0}
 
 
 def _build_sequence(prompt_ids: np.ndarray, completion_ids: np.ndarray) -> TokenSequence:
