@@ -38,6 +38,7 @@ def misspelled(completions, tagret):
 """
 GENERATED = {"finish_reason": "stop", "prompt_tokens": 3, "completion_tokens": 2}
 SHAREGPT = [{"from": "human", "value": "ask N"}, {"from": "gpt", "value": "say N"}]
+GEMINI = [{"role": "user", "parts": [{"text": "ask N"}]}, {"role": "model", "parts": [{"text": "say N"}]}]
 LAYOUTS: dict[str, tuple[dict[str, Any], dict[str, Any]]] = {
     "question": ({"question": "ask N", "answer": "say N"}, {}),
     "spelling": ({"Input": "ask N", "Output": "say N"}, {}),
@@ -48,6 +49,8 @@ LAYOUTS: dict[str, tuple[dict[str, Any], dict[str, Any]]] = {
     "replaced": ({"a": "ask N", "b": "say N", "prompt": MARKER}, {"data.columns": {"prompt": "a", "response": "b"}}),
     "ignored": ({"prompt": "ask N", "response": "say N", "system": MARKER}, {"data.columns": {"system": []}}),
     "joined": ({"a": "ask", "b": "N", "c": "say N"}, {"data.columns": {"prompt": ["a", "b"], "response": "c"}}),
+    "nested": ({"a": "ask N", "b": {"text": ["say N"]}}, {"data.columns": {"prompt": "a", "response": "b.text"}}),
+    "gemini": ({"contents": GEMINI, "systemInstruction": {"parts": [{"text": "be brief"}]}}, {}),
     "pairs": ({"prompt": "ask N", "chosen": "good N", "rejected": "bad N"}, {"objective.name": "dpo"}),
     "labels": ({"prompt": "ask N", "completion": "say N", "label": True}, {"objective.name": "kto"}),
 }
