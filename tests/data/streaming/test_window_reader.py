@@ -246,13 +246,12 @@ def test_tasks_of_ray_data_give_the_result_of_this_process(
     assert _describe(reader.read_all()) == expected
     assert names == ["raylm-index", "raylm-train-0", "raylm-train-1"], "the first window reads only its own rows"
     tokenizer = PieceTokenizer(dataset.base)
-    assert dataset.cache is not None
     for piece, content in zip(dataset.pieces, contents, strict=True):
         tokens = tokenizer.tokenize(PieceSlice(piece, 0, 1), content)
-        cached = decode_table(dataset.cache.read(reader._get_name(piece)))
+        cached = decode_table(dataset.caches[piece.file].read(reader._get_name(piece)))
         assert cached.schema == tokens.table.schema
         assert cached.to_pylist() == tokens.table.to_pylist()
-    background = WindowReader(replace(dataset, cache=None), "raylm-train", is_background=True)
+    background = WindowReader(replace(dataset, caches={}), "raylm-train", is_background=True)
     assert _describe([reader.read(0), background.read(1), *reader.read_all(first=2)]) == expected
     (tmp_path / "in" / "c.parquet").rename(tmp_path / "c.parquet")
     with pytest.raises(DataError, match=r"c\.parquet: cannot be read") as caught:
@@ -274,7 +273,7 @@ def test_a_task_reads_its_own_piece_unless_only_this_node_has_a_copy(
     executions = []
     monkeypatch.setattr("ray.data.Dataset.set_name", lambda self, name: executions.append(self))
     for is_background in (False, True):
-        reader = WindowReader(replace(dataset, cache=None), "raylm-train", is_background=is_background)
+        reader = WindowReader(replace(dataset, caches={}), "raylm-train", is_background=is_background)
         assert _describe(reader.read_all()) == _read_plainly(dataset)
         assert ("FlatMap(read_pieces)->MapBatches(tokenize_piece)" in executions[-1].stats()) == is_fused
 
@@ -296,8 +295,8 @@ def test_the_first_window_tokenizes_only_its_rows_and_gets_the_tokens_of_whole_p
     dataset = open_file(window_bytes=piece.num_bytes - 1)
     reader = WindowReader(dataset, "test")
     cold = reader.read(0)[0].stored
-    (name,) = dataset.cache.list_names()
-    assert decode_table(dataset.cache.read(name)).num_rows == (piece.num_rows if is_labeled else cold.num_rows)
+    (name,) = dataset.caches[0].list_names()
+    assert decode_table(dataset.caches[0].read(name)).num_rows == (piece.num_rows if is_labeled else cold.num_rows)
     assert reader.read(0)[0].stored["input_ids"] == cold["input_ids"]
     assert reader.num_tokenized == 1
     assert reader.read(1)[1].used == piece.num_rows - cold.num_rows
