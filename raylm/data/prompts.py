@@ -41,6 +41,7 @@ from raylm.data.formats.renaming import (
 )
 from raylm.data.problems import LayoutProblem, RowProblem
 from raylm.data.schema import Message, Tool, UnusableText, format_as_text, starts_with_markup
+from raylm.data.templates.native_prompts import find_native_prompt
 from raylm.data.templates.resolve import AUTO, PLAIN
 from raylm.errors import DataError
 
@@ -196,6 +197,8 @@ class PromptParser:
                 raise RowProblem(cell.problem)
         prompt = DatasetPrompt(reference=row.get("reference"), ignored_columns=parsed.ignored_columns)
         expected = _get_separate_completion(parsed)
+        if native_prompt := find_native_prompt(parsed):
+            return replace(prompt, text=native_prompt, expected=expected)
         wants_chat = self.template != AUTO or bool(self.system) or self._resolve_format(declared_format) == LINES
         if self.template == PLAIN or (parsed.kind == "text" and self.use.has_rewards and not wants_chat):
             return replace(prompt, text=_get_plain_text(parsed), expected=expected)

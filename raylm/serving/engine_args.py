@@ -9,9 +9,10 @@ from pydantic import JsonValue
 
 from raylm.config.serving import ModelArgs
 from raylm.config.shared import ModelConfig
+from raylm.data.templates.final_space import trim_generation_prompt
 from raylm.data.templates.resolve import AUTO, load_chat_template
 from raylm.engines.speculative import make_speculation_options
-from raylm.engines.tool_parsers import make_tool_options
+from raylm.engines.tool_parsers import find_tokenizer_folder, make_tool_options, read_chat_template
 from raylm.engines.vllm_engine import add_image_options, choose_engine_dtype, load_engine_tokenizer
 from raylm.models.files.download import fetch_model
 from raylm.models.files.export_record import ExportRecord, find_record
@@ -84,7 +85,7 @@ def resolve_template(args: ModelArgs, folder: str) -> ModelArgs:
         RaylmError: The template is invalid or doesn't fit the tokenizer.
     """
     if args.template == AUTO:
-        return args
+        return _trim_own_template(args, folder)
     tokenizer = load_engine_tokenizer(folder, args.engine)
     template = load_chat_template(args.template, tokenizer, args.model)
     config = read_config_json(folder, args.engine.get("revision"))
@@ -97,6 +98,15 @@ def resolve_template(args: ModelArgs, folder: str) -> ModelArgs:
     generation["eos_token_id"] = list(dict.fromkeys(end_ids))  # see `add_overridden_end_tokens`
     engine = {**args.engine, "chat_template": template.to_jinja(), "override_generation_config": generation}
     return args.replace({"template": AUTO, "engine": engine})
+
+
+def _trim_own_template(args: ModelArgs, folder: str) -> ModelArgs:
+    """Ends a model's prompts where training does, if its own template would end them with a space."""
+    if "chat_template" in args.engine:
+        return args
+    own = read_chat_template({}, find_tokenizer_folder(folder, args.engine))
+    trimmed = trim_generation_prompt(own)
+    return args if trimmed == own else args.replace({"engine": {**args.engine, "chat_template": trimmed}})
 
 
 def build_vllm_argv(

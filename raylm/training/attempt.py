@@ -59,6 +59,7 @@ from raylm.training.resume.fingerprint import (
     write_piece_list,
 )
 from raylm.training.resume.point import ResumePoint, describe_resume, find_resume_point
+from raylm.training.resume.rows import describe_reread_rows, suggest_earlier_release
 from raylm.training.score_name import name_score
 from raylm.training.snapshots import check_lazy_objects
 from raylm.utils.formatting import format_labeled
@@ -220,12 +221,20 @@ def _check_same_training(run: RunDir, point: ResumePoint, attempt: Attempt, *, w
 def _check_unchanged(run: OpenRun, attempt: Attempt, data: PreparedData) -> None:
     """Raises CheckpointError, with the rows that have changed, if an attempt can't continue the earlier one."""
     point = run.resume_point
+    earlier = point.earlier
+    if earlier is None:
+        return
+    earlier_run = point.checkpoint.parent.parent if point.origin and point.checkpoint else run.dir.store
+    reread = describe_reread_rows(earlier_run, data.report) if _is_retokenized(earlier, attempt, data) else ""
+    compared = attempt if reread else _excuse_tokens(point, attempt, data)
     try:
-        point.check(run.dir, attempt.settings, _excuse_tokens(point, attempt, data).fingerprint)
+        point.check(run.dir, attempt.settings, compared.fingerprint)
     except CheckpointError as error:
-        earlier_run = point.checkpoint.parent.parent if point.origin and point.checkpoint else run.dir.store
-        change = describe_changed_piece(earlier_run, data.dataset)
-        raise CheckpointError(error.where, f"{error.problem} {change}".strip(), error.remedy) from None
+        change = reread or describe_changed_piece(earlier_run, data.dataset)
+        advice = suggest_earlier_release(earlier, attempt) if ROWS_KEY in error.problem else ""
+        raise CheckpointError(
+            error.where, f"{error.problem} {change}".strip(), f"{error.remedy} {advice}".strip()
+        ) from None
 
 
 def _is_retokenized(earlier: Attempt, attempt: Attempt, data: PreparedData) -> bool:

@@ -13,6 +13,7 @@ from raylm.data.formats.segments import Rendering, Segment
 from raylm.data.problems import DROPPED_THINKING, DropReason, RowProblem, UnusedRow
 from raylm.data.schema import Message
 from raylm.data.templates.assistant_spans import PROBE_TOOL, AssistantSpans, AssistantTurnRenderer
+from raylm.data.templates.final_space import trim_generation_prompt
 from raylm.data.templates.jinja import UNSUPPORTED, JinjaRenderer, list_variables
 from raylm.data.templates.reasoning_probe import find_markers
 from raylm.models.template_defaults import (
@@ -71,8 +72,11 @@ class ChatTemplate:
         self._source = jinja
         self._options = dict(options)
         self._tokenizer = tokenizer
-        get_source = tokenizer.get_chat_template
-        self._render = JinjaRenderer(lambda tools: get_source(jinja, tools), tokenizer.special_tokens_map, name)
+        self._render = JinjaRenderer(
+            lambda tools: trim_generation_prompt(tokenizer.get_chat_template(jinja, tools)),
+            tokenizer.special_tokens_map,
+            name,
+        )
         self._turn_renderer = AssistantTurnRenderer(
             self._render, list_control_tokens(tokenizer), tokenizer.eos_token or ""
         )
@@ -219,6 +223,7 @@ class ChatTemplate:
         return self._add_defaults(sources, system)
 
     def _add_defaults(self, source: str, system: str | None) -> str:
+        source = trim_generation_prompt(source)
         if system and not self._rejects_system_role(source):
             source = set_default_system(source, system, as_parts=self._render.needs_content_parts(source))
         for name, value in self._options.items():

@@ -1,22 +1,19 @@
 """Encodes rendered rows as token ids and loss masks, batching calls to the tokenizer.
 
-The ids are those of the complete rendering, as on a server: encoding its segments one by one would give other ids if a
-token spans two of them.
+The ids are those of the complete text, as a server encodes a prompt. A completion can change how the end of its prompt
+is encoded, so such places are reported, for completions.py to repair.
 
-Whether a token carries loss depends on its position in the text. For byte-level tokenizers, positions are computed from
-the ids, for a whole batch at once (byte_level.py). Other tokenizers have to return offsets, which is much slower.
-
-A token carries loss if all of its text belongs to a completion (an assistant turn) or its end token. A token that spans
-the start of a completion carries none, unless only white space comes before the completion: after "A: ", "four" begins
-with the token " four".
+A token carries loss if it starts in a completion (an assistant turn) or its end token. For byte-level tokenizers,
+positions are computed from the ids, for a whole batch at once (byte_level.py). Other tokenizers have to return offsets,
+which is much slower.
 """
 
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from copy import deepcopy
 from functools import cached_property
 from itertools import islice, pairwise
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
@@ -36,6 +33,10 @@ _BATCH_CHARS = 2**22
 _CONTEXT_CHARS = 1024
 _WORD_END = re.compile(r"(?<=\w)\W")
 _MAX_TRIED_CUTS = 64
+_PROMPT_END_TOKENS = 3
+"""This many tokens are encoded again to see how a prompt ends without its completion."""
+_LONE_CHARACTER = "\ue000"
+"""For private use, so no token joins it with other text."""
 
 
 class Encoder:
@@ -48,8 +49,8 @@ class Encoder:
         self._backend.no_padding()
         self._backend.no_truncation()
         self._byte_level = ByteLevelEncoder(self._backend) if is_byte_level(self._backend) else None
-        special = {token_id for token_id, token in tokenizer.added_tokens_decoder.items() if token.special}
-        self._special_ids = np.array(sorted(special | set(tokenizer.all_special_ids)), np.int32)
+        self._stripping_ids = {token_id for token_id, token in tokenizer.added_tokens_decoder.items() if token.rstrip}
+        """Control tokens that include any white space after them, as Phi-3's do."""
 
     def encode(self, rows: Sequence[Sequence[Segment]]) -> list[TokenSequence | RowProblem]:
         """Returns each row's tokens, or a RowProblem if it can't be encoded.
@@ -76,6 +77,23 @@ class Encoder:
             raise tokens
         return tokens
 
+    def encode_continuations(self, rows: Sequence[Sequence[Segment]]) -> list[TokenSequence | RowProblem]:
+        """Like `encode`, for texts that follow other tokens and start with a completion.
+
+        Their first token carries loss, and they don't get the space that SentencePiece puts before a text.
+        """
+        lead_in = "" if self._byte_level else _LONE_CHARACTER
+        lead_ids = self._backend.encode(lead_in, add_special_tokens=False).ids
+        results = self.encode([[Segment(lead_in, False), *row] for row in rows])
+        for tokens in results:
+            if isinstance(tokens, RowProblem):
+                continue
+            if tokens.input_ids[: len(lead_ids)].tolist() == lead_ids:  # a tokenizer may drop unknown characters
+                tokens.input_ids = tokens.input_ids[len(lead_ids) :]
+                tokens.loss_mask = tokens.loss_mask[len(lead_ids) :]
+            tokens.loss_mask[:1] = True
+        return results
+
     def _encode(self, rows: Sequence[Sequence[Segment]]) -> list[TokenSequence | RowProblem]:
         results: dict[int, TokenSequence | RowProblem] = {}
         fast_rows = {}
@@ -100,14 +118,15 @@ class Encoder:
         cuts = [self._find_cut(row, text, at) for at in range(PIECE_CHARS, len(text) - PIECE_CHARS, PIECE_CHARS)]
         ids = []
         masks = []
-        is_joined = False
+        joins: list[int] = []
         for start, end in pairwise([0, *cuts, len(text)]):
             tokens = self.encode_slice(row, start - _CONTEXT_CHARS, end)
             num_context = len(self.encode_slice(row, start - _CONTEXT_CHARS, start).input_ids) if start else 0
             ids.append(tokens.input_ids[num_context:])
             masks.append(tokens.loss_mask[num_context:])
-            is_joined |= tokens.is_joined
-        return TokenSequence(np.concatenate(ids), np.concatenate(masks), is_joined=is_joined)
+            context_start = max(0, start - _CONTEXT_CHARS)
+            joins += [context_start + join for join in tokens.joins if context_start + join >= start]
+        return TokenSequence(np.concatenate(ids), np.concatenate(masks), joins=tuple(joins))
 
     def _find_cut(self, row: Sequence[Segment], text: str, start: int) -> int:
         """Returns a position after `start` that no token spans, preferably the end of a word."""
@@ -122,75 +141,73 @@ class Encoder:
     def _encode_with_byte_lengths(self, rows: Sequence[Sequence[Segment]]) -> list[TokenSequence]:
         assert self._byte_level is not None
         texts = ["".join([segment.text for segment in row]) for row in rows]
-        segments = [segment for row in rows for segment in row]
-        id_arrays = self._byte_level.encode(
-            texts, next((segment.text for segment in segments if segment.turn >= 0), "")
-        )
-        boundaries = np.cumsum([0, *map(len, id_arrays)])
-        ids = np.concatenate(id_arrays)
-        offsets = np.concatenate([[0], np.cumsum(self._byte_level.token_bytes[ids])])
-        if not np.array_equal(np.diff(offsets[boundaries]), [_count_bytes(text) for text in texts]):
+        reply = next((segment.text for row in rows for segment in row if segment.turn >= 0), "")
+        id_arrays = self._byte_level.encode(texts, reply)
+        offsets = np.append(0, np.cumsum(self._byte_level.token_bytes[np.concatenate(id_arrays)]))
+        row_offsets = offsets[np.cumsum([0, *map(len, id_arrays)])]
+        if not np.array_equal(np.diff(row_offsets), [_count_bytes(text) for text in texts]):
             return self._encode_with_offsets(rows)  # text was removed, such as the spaces next to a control token
-        mask, joined = self._compute_loss_mask(ids, offsets[:-1], offsets[1:], segments, _count_bytes)
-        mask[boundaries[:-1][np.diff(boundaries) > 0]] = False
-        sequences = [TokenSequence(ids[start:end], mask[start:end]) for start, end in pairwise(boundaries.tolist())]
-        for position in np.searchsorted(boundaries, np.flatnonzero(joined), side="right") - 1:
-            sequences[position].is_joined = True
-        return sequences
+        return self._build_sequences(rows, id_arrays, offsets[:-1], _count_bytes)
 
     def _encode_with_offsets(self, rows: Sequence[Sequence[Segment]]) -> list[TokenSequence]:
         texts = ["".join([segment.text for segment in row]) for row in rows]
         encodings = self._unprocessed.encode_batch(texts, add_special_tokens=False)
-        return [
-            self._build_sequence(encoding.ids, encoding.offsets, row)
-            for encoding, row in zip(encodings, rows, strict=True)
-        ]
+        id_arrays = [np.array(encoding.ids, np.int32) for encoding in encodings]
+        starts = np.array([start for encoding in encodings for start, _ in encoding.offsets], np.int64)
+        starts += np.repeat(np.cumsum([0, *map(len, texts)])[:-1], list(map(len, id_arrays)))
+        return self._build_sequences(rows, id_arrays, starts, len)
 
-    def _build_sequence(self, ids: list[int], offsets: list[tuple[int, int]], row: Sequence[Segment]) -> TokenSequence:
-        input_ids = np.array(ids, np.int32)
-        spans = np.array(offsets, np.int64).reshape(-1, 2)
-        mask, joined = self._compute_loss_mask(input_ids, spans[:, 0], spans[:, 1], row, len)
-        mask[:1] = False
-        return TokenSequence(input_ids, mask, is_joined=bool(joined.any()))
-
-    def _compute_loss_mask(
+    def _build_sequences(
         self,
-        ids: np.ndarray,
+        rows: Sequence[Sequence[Segment]],
+        id_arrays: Sequence[np.ndarray],
         starts: np.ndarray,
-        ends: np.ndarray,
-        segments: Sequence[Segment],
         measure: Callable[[str], int],
-    ) -> tuple[np.ndarray, np.ndarray]:
-        """Returns which tokens carry loss, and which carry none because they join a prompt with a completion.
-
-        For a control token that includes the spaces next to it, its first character decides.
+    ) -> list[TokenSequence]:
+        """Returns each row's ids with its loss mask and its joins.
 
         Args:
-            starts: Where each token starts in the text, in the units of `measure`.
-            ends: Where each token ends.
+            starts: Where each token starts in the concatenated rows, in the units of `measure`.
         """
-        sizes = np.array([measure(segment.text) for segment in segments], np.int64)
-        has_loss = np.array([segment.loss for segment in segments], bool)
-        in_completion = np.repeat(has_loss, sizes)
-        borders = np.append(0, sizes.cumsum())
-        loss_before = np.append(0, (sizes * has_loss).cumsum())
-        overlap = np.interp(ends, borders, loss_before) - np.interp(starts, borders, loss_before)
-        mask = overlap > 0
-        partial = np.flatnonzero(mask & (overlap < ends - starts))
-        is_special = np.isin(ids[partial], self._special_ids)
-        mask[partial] = is_special & in_completion[starts[partial]]
-        joined = np.zeros(len(ids), bool)
-        joined[partial] = ~is_special
-        if joined.any():
-            text = "".join([segment.text for segment in segments])
-            content = text.encode() if measure is _count_bytes else text
-            for token in np.flatnonzero(joined).tolist():
-                prompt_length = in_completion[starts[token] : ends[token]].argmax()
-                prompt = content[starts[token] : starts[token] + prompt_length]
-                if isinstance(prompt, bytes):
-                    prompt = prompt.decode(errors="replace")
-                mask[token] = prompt.isspace()
-        return mask, joined & ~mask
+        segments = [segment for row in rows for segment in row]
+        borders = np.cumsum([0, *[measure(segment.text) for segment in segments]])
+        first_tokens = np.append(np.searchsorted(starts, borders[:-1]), len(starts))
+        mask = np.repeat(np.array([segment.loss for segment in segments], bool), np.diff(first_tokens))
+        row_starts = np.cumsum([0, *map(len, id_arrays)])
+        mask[row_starts[:-1][np.diff(row_starts) > 0]] = False
+        masks = [mask[start:end] for start, end in pairwise(row_starts.tolist())]
+        sequences = list(map(TokenSequence, id_arrays, masks))
+        for end in self._find_joins(list(_find_prompt_ends(rows)), np.concatenate(id_arrays), starts, borders):
+            sequences[end.row].joins += (end.position,)
+        return sequences
+
+    def _find_joins(
+        self, ends: Sequence["_PromptEnd"], ids: np.ndarray, starts: np.ndarray, borders: np.ndarray
+    ) -> Iterator["_PromptEnd"]:
+        """Yields the prompts that would end with other tokens if no completion followed.
+
+        A token may span both, but even without one, the next character can decide how white space is grouped.
+
+        Args:
+            borders: Where each segment starts, in the units of `starts`.
+        """
+        if not (ends and len(ids)):
+            return
+        positions = borders[[end.next_segment for end in ends]]
+        num_before = np.searchsorted(starts, positions)
+        is_spanned = np.append(starts, borders[-1])[num_before] > positions
+        sizes = positions - starts[np.maximum(0, num_before - _PROMPT_END_TOKENS)]
+        texts = [end.text[-size:] for end, size in zip(ends, sizes.tolist(), strict=True)]
+        last_ids_alone = self._find_last_ids(texts)
+        for end, text, last_id, spans in zip(ends, texts, ids[num_before - 1].tolist(), is_spanned, strict=True):
+            if last_ids_alone[text] != [last_id] or (spans and last_id not in self._stripping_ids):
+                yield end
+
+    def _find_last_ids(self, texts: Sequence[str]) -> dict[str, list[int]]:
+        """Returns each text's last id, if any. Most prompts end alike, so there are few distinct texts."""
+        distinct = list(set(texts))
+        encodings = self._backend.encode_batch_fast(distinct, add_special_tokens=False)
+        return {text: encoding.ids[-1:] for text, encoding in zip(distinct, encodings, strict=True)}
 
     def _encode_with_literals(self, row: Sequence[Segment]) -> TokenSequence | RowProblem:
         """Encodes a row whose messages contain the name of a control token as text.
@@ -214,26 +231,26 @@ class Encoder:
         text = "".join(segment.text for segment in row)
         searched = "".join("x" * len(segment.text) if segment.literal else segment.text for segment in row)
         ids: list[int] = []
-        offsets: list[tuple[int, int]] = []
+        starts: list[int] = []
         done = 0
         for match in [*self._special_pattern.finditer(searched), None]:
             fragment = text[done : match.start()] if match else text[done:]
             if fragment:
                 encoding = self._text_only.encode(fragment, add_special_tokens=False)
                 ids += encoding.ids
-                offsets += [(start + done, end + done) for start, end in encoding.offsets]
+                starts += [done + start for start, _ in encoding.offsets]
             if match:
                 ids.append(self._backend.token_to_id(match[match.lastindex or 0]))
-                offsets.append(match.span())
+                starts.append(match.start())
                 done = match.end()
-        return self._build_sequence(ids, offsets, row)
+        return self._build_sequences([row], [np.array(ids, np.int32)], np.array(starts, np.int64), len)[0]
 
     @cached_property
     def _unprocessed(self) -> "Tokenizer":
         """A copy of the tokenizer without its post-processor.
 
-        Post-processors change no ids here, but GPT-NeoX's and RoBERTa's remove spaces from offsets. A token that
-        contains only spaces would then cover no text and carry no loss.
+        Post-processors change no ids here, but GPT-NeoX's and RoBERTa's remove spaces from offsets, which moves the
+        start of a token.
         """
         copy = deepcopy(self._backend)
         copy.post_processor = None
@@ -256,6 +273,35 @@ class Encoder:
             after = r"\s*" if token is not None and token.rstrip else ""
             parts.append(f"{before}({re.escape(name)}){after}")
         return re.compile("|".join(parts) or r"(?!)")
+
+
+class _PromptEnd(NamedTuple):
+    """A place where a completion follows its prompt.
+
+    Attributes:
+        position: The number of characters before it in its row.
+        next_segment: Index of the completion among the segments of all rows.
+        text: The prompt's last segment.
+    """
+
+    row: int
+    position: int
+    next_segment: int
+    text: str
+
+
+def _find_prompt_ends(rows: Sequence[Sequence[Segment]]) -> Iterator[_PromptEnd]:
+    number = 0
+    for row, segments in enumerate(rows):
+        position = 0
+        previous = None
+        for segment in segments:
+            if segment.text:
+                if previous and segment.loss and segment.turn > previous.turn:
+                    yield _PromptEnd(row, position, number, previous.text)
+                position += len(segment.text)
+                previous = segment
+            number += 1
 
 
 def _count_bytes(text: str) -> int:

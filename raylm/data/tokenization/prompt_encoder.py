@@ -5,15 +5,20 @@ instead keeps user text as text.
 """
 
 from collections.abc import Mapping
+from contextlib import suppress
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any
 
 from raylm.config.data import FallbackTemplate
 from raylm.data.formats.segments import Segment
 from raylm.data.problems import RowProblem
+from raylm.data.templates.chat import ChatTemplate
+from raylm.data.templates.final_space import split_final_space
+from raylm.data.templates.native_prompts import is_native_prompt
 from raylm.data.templates.resolve import AUTO, PLAIN, load_chat_template
 from raylm.data.templates.special_tokens import ControlTokenEscaper, restore_tokens
 from raylm.data.tokenization.encoder import Encoder
+from raylm.errors import ModelError
 from raylm.models.tokenizer import detect_added_bos, list_control_tokens
 
 if TYPE_CHECKING:
@@ -43,6 +48,8 @@ class PromptEncoder:
         self._template = None if template == PLAIN else load_chat_template(template, tokenizer, name, options, fallback)
         self.uses_fallback_template = self._template is not None and self._template.is_fallback
         self._bos = detect_added_bos(tokenizer)
+        self._written_bos = tokenizer.bos_token or ""
+        self._own_template = ChatTemplate(tokenizer, f"the chat template of {name}")
         end_tokens = self._template.get_end_tokens() if self._template else []
         self.stop_token_ids: list[int] = [tokenizer.convert_tokens_to_ids(token) for token in end_tokens]
         """Control tokens that end an assistant turn with this template. Engines know only the model's own end
@@ -76,15 +83,25 @@ class PromptEncoder:
     def encode_text(self, text: str) -> list[int]:
         """Returns the token ids of plain text to continue, with the start token that the tokenizer adds.
 
-        A space at the end that belongs to the first token of the completion is omitted, as in training.
+        As in training, a space at the end is left for the completion to write. Control tokens stay text, unless the
+        text is in the model's own chat template or another of its formats.
 
         Raises:
             RowProblem: The text can't be encoded.
         """
+        text = split_final_space(text)[0]
+        if self._has_own_template_applied(text):
+            return self._encode(self._bos + text.removeprefix(self._bos), [])
+        text = text.removeprefix(self._written_bos)
+        if is_native_prompt(text):
+            return self._encode(self._bos + text, [])
         escaped, replaced = self._escaper.replace_tokens(text)
-        if text.endswith(" ") and text.strip():
-            return self._encode(f"{self._bos}{escaped}a", replaced)[:-1]  # the letter replaces the completion
         return self._encode(self._bos + escaped, replaced)
+
+    def _has_own_template_applied(self, text: str) -> bool:
+        with suppress(ModelError, ValueError):  # template=none may replace a broken template, or none at all
+            return self._own_template.is_rendered_prompt(text)
+        return False
 
     def _encode(self, text: str, replaced: list[str]) -> list[int]:
         segments = restore_tokens([Segment(text, False)], replaced)

@@ -18,6 +18,8 @@ from raylm.data.formats.reasoning import split_reasoning
 from raylm.data.formats.segments import Rendering, Segment
 from raylm.data.problems import BARE_ROWS, DropReason, RowProblem, UnusedRow
 from raylm.data.templates.chat import ChatTemplate
+from raylm.data.templates.final_space import split_final_space
+from raylm.data.templates.native_prompts import is_native_prompt
 from raylm.data.templates.resolve import AUTO
 from raylm.data.templates.special_tokens import ControlTokenEscaper, restore_tokens
 from raylm.data.templates.written_tokens import WrittenTokens
@@ -27,6 +29,7 @@ if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
 
 _NO_END = "an end token, which the tokenizer lacks: set eos_token in tokenizer_config.json"
+_NATIVE_SYSTEM = "data.system, which has no place in a format such as fill-in-the-middle"
 _FOREIGN_MARKUP = "Another model's control tokens, such as <s> or [INST], are kept as text. Check data.template."
 
 
@@ -83,6 +86,8 @@ class RowRenderer:
         if texts is None or self._split_rendered_prompt(row):
             return row
         prompt, completion = texts
+        if is_native_prompt(prompt):
+            return replace(row, kind="text2text", value=texts)
         if row.kind == "text2text":
             template = self._text_template
             if template is None or not (row.may_be_chat or template.wraps_text2text):
@@ -193,18 +198,24 @@ class RowRenderer:
         prompt, completion = (text.removeprefix(self._bos_to_strip) for text in texts)
         if row.add_eos:
             completion = self._written.strip_ends(completion, end_tokens)
-        fragments = self._written.split_documents(completion) if row.kind == "text" else [completion]
+        prompt, space = split_final_space(prompt)
+        is_text = row.kind == "text"
+        fragments = self._written.split_documents(completion) if is_text else [space + completion]
+        is_native = is_native_prompt(completion if is_text else prompt)
         escaped, replaced = self._escaper.replace_tokens([prompt, *fragments[::2]])
-        fragments[::2] = escaped[1:]
+        if not (is_native and is_text):
+            fragments[::2] = escaped[1:]
         segments = [
-            Segment(self._bos + escaped[0], self._config.loss_on == "all"),
-            Segment("".join(fragments) + (self._eos if row.add_eos else ""), True),
+            Segment(self._bos + (prompt if is_native else escaped[0]), self._config.loss_on == "all"),
+            Segment("".join(fragments) + (self._eos if row.add_eos else ""), True, turn=-1 if is_text else 0),
         ]
         dropped = ""
         if not self._eos:
             dropped = _NO_END
         elif self._written.find_foreign_markup(prompt + completion):
             dropped = _FOREIGN_MARKUP
+        elif is_native:
+            dropped = _NATIVE_SYSTEM if self._config.system and not is_text else ""
         elif self._config.system and row.kind == "text2text":
             dropped = f"data.system, because {BARE_ROWS}"
         elif self._config.template != AUTO and row.kind == "text2text" and not row.may_be_chat:
@@ -227,7 +238,8 @@ class RowRenderer:
         end_tokens = template.get_end_tokens()
         escaped, replaced = self._escaper.replace_tokens(self._written.strip_ends(completion, end_tokens))
         end_token = next(iter(end_tokens), "")
-        return [Segment(prompt, False), *restore_tokens([Segment(escaped + end_token, True, turn=0)], replaced)]
+        prompt, space = split_final_space(prompt)
+        return [Segment(prompt, False), *restore_tokens([Segment(space + escaped + end_token, True, turn=0)], replaced)]
 
     def _render_chat_text(self, segments: list[Segment], end_tokens: Sequence[str]) -> Rendering:
         """Renders a text that already has the chat template. Control tokens are recognized, the assistant turns carry

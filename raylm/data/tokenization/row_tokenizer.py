@@ -1,10 +1,10 @@
 """Converts dataset rows to token ids and loss masks, one Arrow batch at a time.
 
-Each row is parsed (data/formats/), rendered (row_renderer.py), encoded (encoder.py) and truncated. The dataclasses that
-carry a row between these steps aren't frozen, because a frozen one takes several times as long to create.
+Each row is parsed (data/formats/), rendered (row_renderer.py), encoded (completions.py) and truncated. The dataclasses
+that carry a row between these steps aren't frozen, because a frozen one takes several times as long to create.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
@@ -12,7 +12,7 @@ import numpy as np
 import pyarrow as pa
 
 from raylm.config.data import AUTO_SEQ_LEN, DataConfig
-from raylm.config.objective import LABELED, PAIRS
+from raylm.config.objective import LABELED, PAIRS, SUPERVISED
 from raylm.data.detection.resolve import SourceFile
 from raylm.data.detection.rows import parse_text
 from raylm.data.formats.hashes import SplitHashes, hash_row
@@ -22,6 +22,7 @@ from raylm.data.formats.preference_pairs import RowConversations, build_row_conv
 from raylm.data.formats.segments import Rendering, Segment
 from raylm.data.problems import OMITTED_TURNS, DropReason, RowProblem, UnusedRow, as_row_problem, as_utf8
 from raylm.data.schema import IGNORE_INDEX
+from raylm.data.tokenization.completions import EncodedSequence, encode_sequences
 from raylm.data.tokenization.encoder import Encoder
 from raylm.data.tokenization.long_rows import RowShortener
 from raylm.data.tokenization.prefix_tree import count_tree_tokens
@@ -143,8 +144,7 @@ class RowTokenizer:
         parsed_rows = [self._parse(row) for row in raw_rows]
         conversations = build_row_conversations(parsed_rows)
         rendered_rows = [self._render(pair, row["file"]) for pair, row in zip(conversations, raw_rows, strict=True)]
-        renderings = [segments for row in rendered_rows if isinstance(row, RenderedRow) for segments in row.sequences]
-        encoded = iter(self._encoder.encode(renderings))
+        encoded = self._encode([row for row in rendered_rows if isinstance(row, RenderedRow)])
         metadata: list[dict[str, Any]] = []
         sequences: list[TokenSequence] = []
         for row, parsed, rendered in zip(raw_rows, parsed_rows, rendered_rows, strict=True):
@@ -158,9 +158,9 @@ class RowTokenizer:
                     raise rendered
                 kind = rendered.conversations.kind
                 value = rendered.conversations.value
-                row_tokens = [next(encoded) for _ in rendered.sequences]
-                num_tokens = _count_tokens(rendered, row_tokens)
-                tokenized = self._truncate_row(rendered, row_tokens, row["file"])
+                sides = [next(encoded) for _ in rendered.renderings]
+                num_tokens = _count_tokens(rendered, sides)
+                tokenized = self._truncate_row(rendered, sides, row["file"])
                 assert isinstance(parsed, ParsedRow)
                 tokenized.hashes = hash_row(parsed, _list_image_digests(rendered))
             except Exception as error:
@@ -179,7 +179,7 @@ class RowTokenizer:
     def encode(self, row: ParsedRow, file: int) -> list[int]:
         """See `FileDataset.encode`."""
         rendering = self.renderer.render(self.renderer.convert_text_pair(row), file)
-        (tokens,) = self._encoder.encode(rendering.sequences[-1:])
+        tokens = encode_sequences(self._encoder, rendering.sequences[-1:], [False])[0][0].tokens
         if isinstance(tokens, RowProblem):
             raise tokens
         return list(tokens.input_ids.tolist())
@@ -204,8 +204,17 @@ class RowTokenizer:
         except Exception as error:
             return as_row_problem(error)
 
+    def _encode(self, rows: Sequence[RenderedRow]) -> Iterator[list[EncodedSequence]]:
+        """Yields the sequences for each rendering of these rows. The sides of a pair have to stay whole."""
+        renderings = [rendering for row in rows for rendering in row.renderings]
+        may_split = [row.conversations.kind == SUPERVISED for row in rows for _ in row.sequences]
+        sequences = [sequence for rendering in renderings for sequence in rendering.sequences]
+        encoded = iter(encode_sequences(self._encoder, sequences, may_split))
+        for rendering in renderings:
+            yield [sequence for _ in rendering.sequences for sequence in next(encoded)]
+
     def _truncate_row(
-        self, rendered: RenderedRow, encoded: Sequence[TokenSequence | RowProblem], file: int
+        self, rendered: RenderedRow, encoded: Sequence[list[EncodedSequence]], file: int
     ) -> _TokenizedRow:
         """Truncates a row's conversations, and joins the two sides of a pair.
 
@@ -213,12 +222,10 @@ class RowTokenizer:
             RowProblem: A conversation failed to encode or has nothing left to train on, a pair's sides are identical,
                 or one side spans several sequences.
         """
-        remaining = iter(encoded)
         sides: list[_TokenizedRow] = []
-        for row, rendering in zip(rendered.conversations.rows, rendered.renderings, strict=True):
-            side_tokens = [next(remaining) for _ in rendering.sequences]
+        for row, rendering, side in zip(rendered.conversations.rows, rendered.renderings, encoded, strict=True):
             try:
-                sides.append(self._truncate_conversation(row, rendering, side_tokens, file))
+                sides.append(self._truncate_conversation(row, rendering, side, file))
             except RowProblem:
                 if not sides or rendered.conversations.kind != LABELED:
                     raise
@@ -230,7 +237,7 @@ class RowTokenizer:
         first, second = (side.sequences[0] for side in sides)
         if rendered.conversations.kind == PAIRS and np.array_equal(first.input_ids, second.input_ids):
             limit = self._max_seq_len
-            is_truncated = any(len(tokens.input_ids) > limit for tokens in encoded if isinstance(tokens, TokenSequence))
+            is_truncated = max(_list_lengths(encoded)) > limit
             where = f" within max_seq_len={limit}" if is_truncated else ""
             raise UnusedRow(DropReason.EQUAL, f"has identical chosen and rejected completions{where}.")
         joined = TokenSequence(
@@ -241,15 +248,17 @@ class RowTokenizer:
         return _TokenizedRow([joined], sides[0].omitted, len(first.input_ids))
 
     def _truncate_conversation(
-        self, row: ParsedRow, rendering: Rendering, encoded: Sequence[TokenSequence | RowProblem], file: int
+        self, row: ParsedRow, rendering: Rendering, encoded: Sequence[EncodedSequence], file: int
     ) -> _TokenizedRow:
         """Truncates the sequences of a conversation or text. Raises RowProblem if none is left."""
         limit = self._max_seq_len
         if row.kind == "tokens":
-            encoded = [self._read_pretokenized(row)]
+            encoded = [EncodedSequence([], self._read_pretokenized(row))]
         kept: list[TokenSequence] = []
         longest = 0
-        for segments, tokens in zip(rendering.sequences, encoded, strict=True):
+        for sequence in encoded:
+            segments = sequence.segments
+            tokens = sequence.tokens
             if isinstance(tokens, RowProblem):
                 raise tokens
             longest = max(longest, len(tokens.input_ids))
@@ -274,8 +283,6 @@ class RowTokenizer:
             omitted.append(rendering.dropped)
         if longest > limit and len(kept) < len(encoded):
             omitted.append(OMITTED_TURNS)
-        if any(tokens.is_joined for tokens in encoded if isinstance(tokens, TokenSequence)):
-            omitted.append("the first token of a completion, which contains the end of its prompt")
         if any(segment.literal for sequence in rendering.sequences for segment in sequence):
             omitted.append(
                 "Control tokens in texts stay text unless allow_special_tokens=true. Servers hide control "
@@ -341,9 +348,10 @@ class RowTokenizer:
             except RowProblem:
                 continue
             encoded = [
-                _attach_images(tokens, segments)
-                for tokens, segments in zip(self._encoder.encode(sequences), sequences, strict=True)
-                if isinstance(tokens, TokenSequence)
+                _attach_images(sequence.tokens, sequence.segments)
+                for parts in encode_sequences(self._encoder, sequences, [False] * len(sequences))
+                for sequence in parts
+                if isinstance(sequence.tokens, TokenSequence)
             ]
             if encoded and all(len(tokens.input_ids) <= self._max_seq_len for tokens in encoded):
                 return encoded
@@ -398,13 +406,17 @@ def _build_table(metadata: list[dict[str, Any]], sequences: Sequence[TokenSequen
     return pa.table(columns, schema=TOKENS_SCHEMA)
 
 
-def _count_tokens(rendered: RenderedRow, encoded: Sequence[TokenSequence | RowProblem]) -> int:
+def _count_tokens(rendered: RenderedRow, encoded: Sequence[list[EncodedSequence]]) -> int:
     """Returns the number of tokens in a row before truncation."""
     row = rendered.conversations.rows[0]
     if row.kind == "tokens":
         return len(row.tokens[0])
-    num_tokens = sum(len(tokens.input_ids) for tokens in encoded if isinstance(tokens, TokenSequence))
+    num_tokens = sum(_list_lengths(encoded))
     return min(round(num_tokens / min(rendering.share for rendering in rendered.renderings)), 2**31 - 1)
+
+
+def _list_lengths(encoded: Sequence[list[EncodedSequence]]) -> list[int]:
+    return [len(one.tokens.input_ids) for side in encoded for one in side if isinstance(one.tokens, TokenSequence)]
 
 
 def _is_plain_text(row: ParsedRow, segments: Sequence[Segment], tokens: TokenSequence) -> bool:

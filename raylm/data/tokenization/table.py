@@ -211,13 +211,13 @@ class TokenSequence:
         input_ids: (n,) int32.
         loss_mask: (n,) bool, True where the token is a target of the loss.
         images: URIs of its images, in order (data/formats/images.py).
-        is_joined: Whether a completion shares a token with its prompt. That token carries no loss.
+        joins: Where a completion changes the last tokens of its prompt, as positions in the text (completions.py).
     """
 
     input_ids: np.ndarray
     loss_mask: np.ndarray
     images: tuple[str, ...] = ()
-    is_joined: bool = False
+    joins: tuple[int, ...] = ()
 
 
 def make_row_keys(files: np.ndarray | Sequence[int], indices: np.ndarray | Sequence[int]) -> np.ndarray:

@@ -141,13 +141,6 @@ def test_indentation_carries_loss(typed: bool) -> None:
     assert _decoded(tokenizer, row) == CODE + "<|endoftext|>"
 
 
-def test_white_space_of_a_prompt_may_begin_a_completion_with_offsets() -> None:
-    (row,) = _encoded(_like_gpt_neox(), [Segment("if x:\n       ", False), Segment(" return 1", True)])
-    assert _decoded(_like_gpt_neox(), row) == " return 1"
-    (row,) = _encoded(_like_gpt_neox(), [Segment("if x:\n        ", False), Segment("return 1", True)])
-    assert _decoded(_like_gpt_neox(), row) == " return 1"
-
-
 def test_a_text_that_the_tokenizer_refuses_costs_one_row(tokenizer: Any) -> None:
     good = [Segment("hello", False), Segment(" world", True)]
     before, refused, after = Encoder(tokenizer).encode([good, [Segment("\ud800", True)], good])
@@ -163,13 +156,6 @@ def test_pad_equal_to_eos_does_not_unlabel_the_end(tokenizer: Any) -> None:
     (row,) = _encoded(other, *load_chat_template("auto", other, "m").render(chat("hi", "yes")).sequences)
     ends = np.flatnonzero(row.input_ids == other.eos_token_id)
     assert row.loss_mask[ends].tolist() == [False, True]
-
-
-def test_a_token_that_spans_the_start_of_a_completion_carries_no_loss(tokenizer: Any) -> None:
-    """'he' belongs to the prompt and 'llo' to the completion, but 'hello' is a single token."""
-    (row,) = _encoded(tokenizer, [Segment("world he", False), Segment("llo world", True)])
-    assert "llo" not in _decoded(tokenizer, row)
-    assert _decoded(tokenizer, row).endswith("world")
 
 
 @needs_shared

@@ -33,18 +33,18 @@ class Work:
 def work(monkeypatch: pytest.MonkeyPatch) -> Work:
     counts = Work()
     render = JinjaRenderer.__call__
-    compute_loss_mask = Encoder._compute_loss_mask
+    build_sequences = Encoder._build_sequences
 
     def count_messages(self: Any, messages: Any, *args: Any, **options: Any) -> str:
         counts.num_messages += len(messages)
         return render(self, messages, *args, **options)
 
-    def count_text(self: Any, ids: Any, starts: Any, ends: Any, segments: Any, measure: Any) -> Any:
-        counts.text_lengths.append(count_chars(segments))
-        return compute_loss_mask(self, ids, starts, ends, segments, measure)
+    def count_text(self: Any, rows: Any, *args: Any) -> Any:
+        counts.text_lengths.append(sum(map(count_chars, rows)))
+        return build_sequences(self, rows, *args)
 
     monkeypatch.setattr(JinjaRenderer, "__call__", count_messages)
-    monkeypatch.setattr(Encoder, "_compute_loss_mask", count_text)
+    monkeypatch.setattr(Encoder, "_build_sequences", count_text)
     return counts
 
 

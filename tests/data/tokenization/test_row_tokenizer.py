@@ -188,10 +188,11 @@ def test_white_space_before_a_completion_does_not_take_its_first_token_from_the_
     assert _said(tokenizer, columns, 1) == " world<|im_end|> yes<|im_end|>"
 
 
-def test_a_completion_that_loses_its_first_token_is_counted(tokenizer: Any) -> None:
+def test_a_completion_that_continues_a_word_is_trained_whole(tokenizer: Any) -> None:
     """'he' belongs to the prompt and 'llo' to the completion, but 'hello' is a single token."""
     columns = _table(rows_of(tokenizer), bare("world he", "llo world"))
-    assert columns["omitted"] == [["the first token of a completion, which contains the end of its prompt"]]
+    assert columns["input_ids"] == [tokenizer.encode("world he") + tokenizer.encode("llo world<|im_end|>")]
+    assert _said(tokenizer, columns) == "llo world<|im_end|>"
 
 
 @pytest.mark.parametrize("allowed", [False, True])
