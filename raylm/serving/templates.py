@@ -3,6 +3,7 @@
 import json
 
 from raylm.config.serving import ModelArgs
+from raylm.data.templates.final_space import restore_generation_prompt
 from raylm.engines.tool_parsers import find_tokenizer_folder, read_chat_template
 from raylm.models.files.export_record import ExportRecord, digest_template, find_record
 from raylm.models.files.folder import read_config_json, resolve_model_folder
@@ -16,7 +17,8 @@ def describe_template_mismatch(args: ModelArgs, record: ExportRecord | None, whe
         return None
     folder = resolve_model_folder(args.model)
     served_template = read_chat_template(args.engine, find_tokenizer_folder(folder, args.engine))
-    if record.template and digest_template(served_template) != record.template:
+    digests = map(digest_template, (served_template, restore_generation_prompt(served_template)))
+    if record.template and record.template not in digests:
         return (
             f"{where} was trained with a different chat template from the server's, so its prompts may not match. "
             "Set template to the run's data.template, or engine.chat_template to its exported chat_template.jinja."

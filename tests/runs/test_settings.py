@@ -1,7 +1,11 @@
 """A run records every value that it used, and keeps it when the defaults or the tokens change."""
 
+from itertools import islice
+
 import pytest
 
+import raylm
+from raylm.cli.entry import main
 from raylm.config.load import load_config
 from raylm.config.sweep import SweepConfig
 from raylm.config.train import TrainConfig
@@ -117,9 +121,41 @@ def test_a_run_whose_text_is_tokenized_differently_resumes(tmp_path, monkeypatch
     )
     settings = ["resume=auto", "callbacks=[]", "cache=false"]
     assert in_process.train(run / "config.yaml", [*settings, "max_steps=5"]).steps == 5
-    assert "its tokens differ from those that the run began with in raylm 0.9.0" in caplog.text
+    assert "its tokens differ from those that the run began with in raylm 0.10.0" in caplog.text
     assert (run / "held-out.jsonl").read_text() == held_out
     data = tmp_path / "sums.csv"
     data.write_text(data.read_text().replace("What is 7 ", "What's 7 "))
     with pytest.raises(CheckpointError, match=r"the content of data\.train \(rows\) has changed"):
         in_process.train(run / "config.yaml", [*settings, "max_steps=6"])
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(
+    ("name", "reading", "change"),
+    [("excel", "file", r"The first change is in .*prices\.xlsx"), ("numbers", "row", "60 usable rows, and now has 59")],
+)
+def test_a_run_whose_rows_are_read_differently_stops_but_exports(name, reading, change, tmp_path, monkeypatch):
+    """Imitates a later release that no longer reads one row, as the file is read or as the row is parsed."""
+    from raylm.data.files import readers
+    from raylm.data.problems import DropReason, UnusedRow
+    from raylm.data.tokenization import row_tokenizer
+
+    unpack(ARCHIVES[0], tmp_path)
+    monkeypatch.chdir(tmp_path)
+    read_sheet = readers.READERS[".xlsx"]
+    parse_text = row_tokenizer.parse_text
+
+    def parse_all_but_one(text, *arguments):
+        if '"net": 7.50' in text:
+            raise UnusedRow(DropReason.EMPTY, "is empty.")
+        return parse_text(text, *arguments)
+
+    if reading == "file":
+        monkeypatch.setitem(readers.READERS, ".xlsx", lambda *given: islice(read_sheet(*given), 59))
+    else:
+        monkeypatch.setattr(row_tokenizer, "parse_text", parse_all_but_one)
+    with pytest.raises(CheckpointError, match=change) as caught:
+        in_process.train(tmp_path / f"runs/{name}/config.yaml", ["resume=auto", "callbacks=[]", "cache=false"])
+    assert "this release reads other rows from it than raylm 0.9.0" in caught.value.remedy
+    assert raylm.export(f"runs/{name}", output="again").step == 3
+    assert main(["report", f"runs/{name}"]) == 0

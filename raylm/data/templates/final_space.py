@@ -26,3 +26,8 @@ def trim_generation_prompt(template: str) -> str:
     if not render_trial_prompt(template, {}).endswith(" "):
         return template
     return _OPENING + template.removesuffix("\n") + _CLOSING
+
+
+def restore_generation_prompt(template: str) -> str:
+    """Returns a template as it was before `trim_generation_prompt`."""
+    return template.replace(_OPENING, "").removesuffix(_CLOSING)

@@ -52,7 +52,9 @@ class ByteLevelEncoder:
         split_texts = [_split_after(text, end_token) if can_cut else [text] for text in texts]
         distinct = list(dict.fromkeys(chain.from_iterable(split_texts)))
         ids = dict(zip(distinct, self._encode_checked(distinct), strict=True))
-        return [np.concatenate([ids[part] for part in parts]) for parts in split_texts]
+        return [
+            np.concatenate([ids[part] for part in parts]) if len(parts) > 1 else ids[parts[0]] for parts in split_texts
+        ]
 
     def _encode_checked(self, texts: list[str]) -> list[np.ndarray]:
         if sum(map(len, texts)) >= _LARGE_BATCH_CHARS and self._fastokens:
@@ -133,4 +135,5 @@ def _encode_with_fastokens(tokenizer: "fastokens.Tokenizer", texts: list[str]) -
 
 def _split_after(text: str, separator: str) -> list[str]:
     *ended, rest = text.split(separator)
-    return [*(part + separator for part in ended), rest]
+    parts = [part + separator for part in ended]
+    return [*parts, rest] if rest or not parts else parts

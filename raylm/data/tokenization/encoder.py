@@ -186,7 +186,8 @@ class Encoder:
     ) -> Iterator["_PromptEnd"]:
         """Yields the prompts that would end with other tokens if no completion followed.
 
-        A token may span both, but even without one, the next character can decide how white space is grouped.
+        A token may span both, but even without one, the next character can decide how a prompt's last white space is
+        grouped.
 
         Args:
             borders: Where each segment starts, in the units of `starts`.
@@ -198,9 +199,10 @@ class Encoder:
         is_spanned = np.append(starts, borders[-1])[num_before] > positions
         sizes = positions - starts[np.maximum(0, num_before - _PROMPT_END_TOKENS)]
         texts = [end.text[-size:] for end, size in zip(ends, sizes.tolist(), strict=True)]
-        last_ids_alone = self._find_last_ids(texts)
+        last_ids_alone = self._find_last_ids([text for text in texts if text[-1].isspace()])
         for end, text, last_id, spans in zip(ends, texts, ids[num_before - 1].tolist(), is_spanned, strict=True):
-            if last_ids_alone[text] != [last_id] or (spans and last_id not in self._stripping_ids):
+            is_regrouped = text in last_ids_alone and last_ids_alone[text] != [last_id]
+            if is_regrouped or (spans and last_id not in self._stripping_ids):
                 yield end
 
     def _find_last_ids(self, texts: Sequence[str]) -> dict[str, list[int]]:

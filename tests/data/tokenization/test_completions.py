@@ -15,14 +15,18 @@ import pytest
 from tokenizers import AddedToken, Regex, Tokenizer, decoders, models, normalizers, pre_tokenizers, trainers
 from transformers import PreTrainedTokenizerFast
 
+from raylm.config.serving import ModelArgs
 from raylm.data.templates.presets import PRESETS
 from raylm.data.templates.resolve import load_chat_template
 from raylm.data.tokenization import encoder
 from raylm.data.tokenization.prompt_encoder import PromptEncoder
+from raylm.models.files.export_record import ExportRecord
 from raylm.models.tokenizer import load_tokenizer
+from raylm.serving.engine_args import resolve_template
+from raylm.serving.templates import describe_template_mismatch
 from tests.data.support import bare, bot, chat, rows_of, table_of, user
 from tests.data.templates.support import OFFICIAL_TEMPLATES, TOKEN
-from tests.support.tiny_model import CHATML
+from tests.support.tiny_model import CHATML, build_tiny_model
 
 SPACES = [" ", "  ", "    ", "\n", "\n\n", "\n ", " \n", "\t", "\r\n", "\u00a0", "\u3000", ""]
 WORDS = ["2 parcels", "return x", "Yes", "(a)", "'s", "\u4f60\u597d", ": no", "."]
@@ -201,6 +205,16 @@ def test_a_template_that_ends_in_a_space_trains_the_natural_first_token(name: st
     assert load_chat_template("auto", tokenizer, "m").export("Be brief.") == tokenizer.chat_template
     prompt = tokenizer.apply_chat_template([user("Q?")], add_generation_prompt=True, tokenize=False)
     assert prompt == "system: Be brief.</s>user: Q?</s>assistant:"
+
+
+def test_a_server_leaves_out_that_space_too(tmp_path: Path) -> None:
+    tokenizer = _with_template("like_smollm2", ENDS_IN_SPACE)
+    tokenizer.save_pretrained(build_tiny_model(tmp_path))
+    served = resolve_template(ModelArgs(model=str(tmp_path)), str(tmp_path))
+    options = {"chat_template": served.engine["chat_template"], "add_generation_prompt": True, "return_dict": False}
+    [sequences] = _tokenize(tokenizer, [chat("Q?", "Yes")])
+    assert _find_prompts(sequences) == [tokenizer.apply_chat_template([user("Q?")], **options)]
+    assert describe_template_mismatch(served, ExportRecord().add_template(tokenizer), "adapter") is None
 
 
 def test_a_rendered_prompt_is_sent_as_it_was_trained() -> None:
