@@ -39,9 +39,9 @@ from raylm.data.formats.renaming import (
     name_columns_in,
     rename_columns,
 )
+from raylm.data.native_prompts import is_native_prompt
 from raylm.data.problems import LayoutProblem, RowProblem
 from raylm.data.schema import Message, Tool, UnusableText, format_as_text, starts_with_markup
-from raylm.data.templates.native_prompts import find_native_prompt
 from raylm.data.templates.resolve import AUTO, PLAIN
 from raylm.errors import DataError
 
@@ -197,7 +197,7 @@ class PromptParser:
                 raise RowProblem(cell.problem)
         prompt = DatasetPrompt(reference=row.get("reference"), ignored_columns=parsed.ignored_columns)
         expected = _get_separate_completion(parsed)
-        if native_prompt := find_native_prompt(parsed):
+        if native_prompt := _find_native_prompt(parsed):
             return replace(prompt, text=native_prompt, expected=expected)
         wants_chat = self.template != AUTO or bool(self.system) or self._resolve_format(declared_format) == LINES
         if self.template == PLAIN or (parsed.kind == "text" and self.use.has_rewards and not wants_chat):
@@ -355,6 +355,18 @@ def _get_conversation(row: ParsedRow) -> tuple[list[Message], list[Tool]]:
     if row.kind in ("preference", "kto"):
         return list(row.fields["prompt"]), row.fields.get("tools", [])
     return [{"role": "user", "content": _get_text(row)}], []
+
+
+def _find_native_prompt(row: ParsedRow) -> str | None:
+    """Returns a row's prompt if it's a text in a format such as fill-in-the-middle. Messages are always a chat."""
+    prompt = None
+    if texts := row.find_prompt_and_completion():
+        prompt = texts[0]
+    elif row.kind == "text":
+        prompt = row.text
+    elif row.kind in ("preference", "kto") and row.has_text_prompt and len(row.fields["prompt"]) == 1:
+        prompt = row.fields["prompt"][0]["content"]
+    return prompt if prompt and is_native_prompt(prompt) else None
 
 
 def _get_separate_completion(row: ParsedRow) -> str:

@@ -21,13 +21,25 @@ from raylm.stored.pickles import read_pickle
 from tests.serving.in_process import list_deployments
 from tests.stored.write_plans import SPLIT, make_plan
 
-
-def read_tree(shape):
-    return read_pickle((Path(__file__).with_name("examples") / f"plan-0.9.0-{shape}.pickle").read_bytes())["plan"]
+RELEASES = ["0.9.0", "0.10.0"]
 
 
-def test_an_old_gateway_has_its_models_keys_and_limits_and_can_be_restored():
-    plan = SERVE_PLAN.parse(read_tree("gateway"))
+def read_tree(shape, release=RELEASES[0]):
+    return read_pickle((Path(__file__).with_name("examples") / f"plan-{release}-{shape}.pickle").read_bytes())["plan"]
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_an_old_direct_server_has_its_settings_and_can_be_restored(release):
+    plan = SERVE_PLAN.parse(read_tree("direct", release))
+    (model,) = plan.models
+    assert (plan.names, plan.config.host, model.args.max_model_len) == (["m"], "0.0.0.0", 64)
+    assert model.requested.engine == {"seed": 1}
+    assert [deployment._version for deployment in list_deployments(build_application(plan)).values()] == [model.version]
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_an_old_gateway_has_its_models_keys_and_limits_and_can_be_restored(release):
+    plan = SERVE_PLAN.parse(read_tree("gateway", release))
     first, second = plan.models
     assert (plan.names, first.args.num_replicas, first.split) == (["a", "b"], (1, 2), SPLIT)
     assert (first.requested.template, second.args.speculation.method) == ("chatml", "ngram")

@@ -59,6 +59,8 @@ class ControlTokenEscaper:
 
 def restore_tokens(segments: Sequence[Segment], replaced: Sequence[str]) -> list[Segment]:
     """Returns the segments with the replaced tokens restored, each as a literal segment."""
+    if not replaced:
+        return [segment for segment in segments if segment.text]
     result: list[Segment] = []
     for segment in segments:
         offset = 0

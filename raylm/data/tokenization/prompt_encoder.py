@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING, Any
 
 from raylm.config.data import FallbackTemplate
 from raylm.data.formats.segments import Segment
+from raylm.data.native_prompts import is_native_prompt
 from raylm.data.problems import RowProblem
 from raylm.data.templates.chat import ChatTemplate
 from raylm.data.templates.final_space import split_final_space
-from raylm.data.templates.native_prompts import is_native_prompt
 from raylm.data.templates.resolve import AUTO, PLAIN, load_chat_template
 from raylm.data.templates.special_tokens import ControlTokenEscaper, restore_tokens
 from raylm.data.tokenization.encoder import Encoder

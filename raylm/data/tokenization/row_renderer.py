@@ -16,10 +16,10 @@ from raylm.data.formats.preference_pairs import RowConversations
 from raylm.data.formats.preferences import build_exchange
 from raylm.data.formats.reasoning import split_reasoning
 from raylm.data.formats.segments import Rendering, Segment
+from raylm.data.native_prompts import is_native_prompt
 from raylm.data.problems import BARE_ROWS, DropReason, RowProblem, UnusedRow
 from raylm.data.templates.chat import ChatTemplate
 from raylm.data.templates.final_space import split_final_space
-from raylm.data.templates.native_prompts import is_native_prompt
 from raylm.data.templates.resolve import AUTO
 from raylm.data.templates.special_tokens import ControlTokenEscaper, restore_tokens
 from raylm.data.templates.written_tokens import WrittenTokens
@@ -198,29 +198,39 @@ class RowRenderer:
         prompt, completion = (text.removeprefix(self._bos_to_strip) for text in texts)
         if row.add_eos:
             completion = self._written.strip_ends(completion, end_tokens)
-        prompt, space = split_final_space(prompt)
-        is_text = row.kind == "text"
-        fragments = self._written.split_documents(completion) if is_text else [space + completion]
-        is_native = is_native_prompt(completion if is_text else prompt)
-        escaped, replaced = self._escaper.replace_tokens([prompt, *fragments[::2]])
-        if not (is_native and is_text):
-            fragments[::2] = escaped[1:]
-        segments = [
-            Segment(self._bos + (prompt if is_native else escaped[0]), self._config.loss_on == "all"),
-            Segment("".join(fragments) + (self._eos if row.add_eos else ""), True, turn=-1 if is_text else 0),
-        ]
+        is_native = is_native_prompt(prompt or completion)
+        end_token = self._eos if row.add_eos else ""
+        if row.kind == "text":
+            segments = self._render_documents(completion, end_token, is_native=is_native)
+        else:
+            segments = self._render_bare_pair(prompt, completion, end_token, is_native=is_native)
         dropped = ""
         if not self._eos:
             dropped = _NO_END
         elif self._written.find_foreign_markup(prompt + completion):
             dropped = _FOREIGN_MARKUP
-        elif is_native:
-            dropped = _NATIVE_SYSTEM if self._config.system and not is_text else ""
         elif self._config.system and row.kind == "text2text":
-            dropped = f"data.system, because {BARE_ROWS}"
-        elif self._config.template != AUTO and row.kind == "text2text" and not row.may_be_chat:
+            dropped = _NATIVE_SYSTEM if is_native else f"data.system, because {BARE_ROWS}"
+        elif self._config.template != AUTO and row.kind == "text2text" and not (row.may_be_chat or is_native):
             dropped = f"data.template, because {BARE_ROWS}"
-        return Rendering([restore_tokens(segments, replaced)], dropped)
+        return Rendering([segments], dropped)
+
+    def _render_documents(self, text: str, end_token: str, *, is_native: bool) -> list[Segment]:
+        fragments = self._written.split_documents(text)
+        replaced: list[str] = []
+        if not is_native:
+            fragments[::2], replaced = self._escaper.replace_tokens(fragments[::2])
+        segments = [Segment(self._bos, self._config.loss_on == "all"), Segment("".join(fragments) + end_token, True)]
+        return restore_tokens(segments, replaced)
+
+    def _render_bare_pair(self, prompt: str, completion: str, end_token: str, *, is_native: bool) -> list[Segment]:
+        prompt, space = split_final_space(prompt)
+        (escaped_prompt, escaped_completion), replaced = self._escaper.replace_tokens([prompt, completion])
+        segments = [
+            Segment(self._bos + (prompt if is_native else escaped_prompt), self._config.loss_on == "all"),
+            Segment(space + escaped_completion + end_token, True, turn=0),
+        ]
+        return restore_tokens(segments, replaced)
 
     def _split_rendered_prompt(self, row: ParsedRow) -> list[Segment]:
         """Returns prompt and completion of a row whose prompt is a text that already has the chat template.

@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
+from raylm.data.native_prompts import is_native_prompt
 from raylm.data.prompts import NO_REWARDS, PromptParser
-from raylm.data.templates.native_prompts import is_native_prompt
 from raylm.data.tokenization.prompt_encoder import PromptEncoder
 from tests.data.support import chat, rows_of, table_of
 

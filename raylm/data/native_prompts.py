@@ -6,7 +6,6 @@ text decides, because a model behind a server has no tokenizer to ask.
 
 import re
 
-from raylm.data.formats.parse import ParsedRow
 from raylm.data.schema import MARKUP
 
 _FILE = r"repo_?name|file_?sep(?:arator)?"
@@ -32,15 +31,3 @@ def is_native_prompt(text: str) -> bool:
     if markers and _FILE_MARKER.match(text):
         return True
     return bool(_BETWEEN_TOKENS.fullmatch(text)) and not MARKUP.search(text)
-
-
-def find_native_prompt(row: ParsedRow) -> str | None:
-    """Returns a row's prompt if it's a text in such a format. Rows that are written as messages are always chats."""
-    prompt = None
-    if texts := row.find_prompt_and_completion():
-        prompt = texts[0]
-    elif row.kind == "text":
-        prompt = row.text
-    elif row.kind in ("preference", "kto") and row.has_text_prompt and len(row.fields["prompt"]) == 1:
-        prompt = row.fields["prompt"][0]["content"]
-    return prompt if prompt and is_native_prompt(prompt) else None
