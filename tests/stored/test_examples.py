@@ -50,6 +50,7 @@ def test_reading_gives_the_recorded_results_and_changes_nothing(expected, tmp_pa
         assert sorted([row.row, row.loss, row.text] for row in explained) == sorted(rows), name
 
     stored = json.loads(Path("runs/done/raylm-evaluation.json").read_text())
+    (stored,) = stored.get("datasets", [stored])  # format 16 has a list of them
     evaluation = read_run_evaluation(RunDir(tmp_path / "runs/done"))
     assert [shown.scores for shown in evaluation.verdicts] == [shown["scores"] for shown in stored["verdicts"]]
     assert evaluation.verdicts

@@ -39,6 +39,21 @@ _LONE_CHARACTER = "\ue000"
 """For private use, so no token joins it with other text."""
 
 
+class _PromptEnd(NamedTuple):
+    """A place where a completion follows its prompt.
+
+    Attributes:
+        position: The number of characters before it in its row.
+        next_segment: Index of the completion among the segments of all rows.
+        text: The prompt's last segment.
+    """
+
+    row: int
+    position: int
+    next_segment: int
+    text: str
+
+
 class Encoder:
     """Encodes rendered rows with a fast tokenizer."""
 
@@ -177,13 +192,13 @@ class Encoder:
         mask[row_starts[:-1][np.diff(row_starts) > 0]] = False
         masks = [mask[start:end] for start, end in pairwise(row_starts.tolist())]
         sequences = list(map(TokenSequence, id_arrays, masks))
-        for end in self._find_joins(list(_find_prompt_ends(rows)), np.concatenate(id_arrays), starts, borders):
+        for end in self._find_joins(list(_find_prompt_ends(rows)), id_arrays, starts, borders):
             sequences[end.row].joins += (end.position,)
         return sequences
 
     def _find_joins(
-        self, ends: Sequence["_PromptEnd"], ids: np.ndarray, starts: np.ndarray, borders: np.ndarray
-    ) -> Iterator["_PromptEnd"]:
+        self, ends: Sequence[_PromptEnd], id_arrays: Sequence[np.ndarray], starts: np.ndarray, borders: np.ndarray
+    ) -> Iterator[_PromptEnd]:
         """Yields the prompts that would end with other tokens if no completion followed.
 
         A token may span both, but even without one, the next character can decide how a prompt's last white space is
@@ -192,7 +207,7 @@ class Encoder:
         Args:
             borders: Where each segment starts, in the units of `starts`.
         """
-        if not (ends and len(ids)):
+        if not (ends and len(starts)):
             return
         positions = borders[[end.next_segment for end in ends]]
         num_before = np.searchsorted(starts, positions)
@@ -200,7 +215,8 @@ class Encoder:
         sizes = positions - starts[np.maximum(0, num_before - _PROMPT_END_TOKENS)]
         texts = [end.text[-size:] for end, size in zip(ends, sizes.tolist(), strict=True)]
         last_ids_alone = self._find_last_ids([text for text in texts if text[-1].isspace()])
-        for end, text, last_id, spans in zip(ends, texts, ids[num_before - 1].tolist(), is_spanned, strict=True):
+        last_ids = np.concatenate(id_arrays)[num_before - 1].tolist()
+        for end, text, last_id, spans in zip(ends, texts, last_ids, is_spanned, strict=True):
             is_regrouped = text in last_ids_alone and last_ids_alone[text] != [last_id]
             if is_regrouped or (spans and last_id not in self._stripping_ids):
                 yield end
@@ -275,21 +291,6 @@ class Encoder:
             after = r"\s*" if token is not None and token.rstrip else ""
             parts.append(f"{before}({re.escape(name)}){after}")
         return re.compile("|".join(parts) or r"(?!)")
-
-
-class _PromptEnd(NamedTuple):
-    """A place where a completion follows its prompt.
-
-    Attributes:
-        position: The number of characters before it in its row.
-        next_segment: Index of the completion among the segments of all rows.
-        text: The prompt's last segment.
-    """
-
-    row: int
-    position: int
-    next_segment: int
-    text: str
 
 
 def _find_prompt_ends(rows: Sequence[Sequence[Segment]]) -> Iterator[_PromptEnd]:

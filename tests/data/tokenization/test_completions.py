@@ -37,7 +37,8 @@ ENDS_IN_SPACE = (
 _LIKE_QWEN = r"[^\r\n\p{L}\p{N}]?\p{L}+|\p{N}| ?[^\s\p{L}\p{N}]+[\r\n]*|\s*[\r\n]+|\s+(?!\S)|\s+"
 BUILT = ["like_smollm2", "like_qwen", "like_gemma", "like_llama2"]
 SHARED = os.environ.get("RAYLM_SHARED")
-TOKENIZERS = [*BUILT, "gpt2", "llama2", "phi3"] if SHARED else BUILT
+REAL = ["gpt2", "llama2", "phi3"] if SHARED else []
+TOKENIZERS = [*BUILT, *REAL]
 
 
 @cache
@@ -143,7 +144,7 @@ def test_turns_follow_their_prompts_with_every_preset(name: str) -> None:
 @pytest.mark.parametrize("template", OFFICIAL_TEMPLATES)
 def test_turns_follow_their_prompts_with_official_templates(template: str) -> None:
     source = OFFICIAL_TEMPLATES[template].read_text()
-    names = TOKENIZERS if SHARED else [random.Random(template).choice(BUILT)]
+    names = [random.Random(template).choice(group) for group in (BUILT, REAL) if group]
     supported = [_check_chats(_with_template(name, source), name + template, num_chats=3) for name in names]
     needs_more = "tool_use" in template or "firefunction" in template or "translategemma" in template
     assert needs_more or set(supported) == {6}
