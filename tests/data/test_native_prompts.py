@@ -2,14 +2,17 @@
 
 import copy
 import json
+from pathlib import Path
 from typing import Any
 
 import pytest
 
+import raylm
 from raylm.data.native_prompts import is_native_prompt
 from raylm.data.prompts import NO_REWARDS, PromptParser
 from raylm.data.tokenization.prompt_encoder import PromptEncoder
-from tests.data.support import chat, rows_of, table_of
+from tests.data.support import chat, rows_of, table_of, user, write_rows
+from tests.inference.backends.scripted_server import answer, serve_script
 
 MARKERS = ["<fim_prefix>", "<fim_suffix>", "<fim_middle>"]
 PROMPT = "<fim_prefix>def f():\n    return<fim_suffix>\n<fim_middle>"
@@ -91,3 +94,19 @@ def test_messages_stay_a_chat(coder: Any) -> None:
     (line,) = rows_of(coder).tokenize(table_of([json.dumps(row)])).to_pylist()
     assert coder.decode(line["input_ids"]).startswith("<|im_start|>user")
     assert _ask(row).text is None
+
+
+@pytest.mark.parametrize("space", ["", " "])
+def test_generate_and_evaluate_send_only_those_rows_bare(space: str, tmp_path: Path) -> None:
+    """A reference's leading space doesn't affect its score."""
+    rows = [{"prompt": prompt, "completion": f"{space}4"} for prompt in (PROMPT, "2 + 2?")]
+    data = str(write_rows(tmp_path / "rows.jsonl", rows))
+    with serve_script() as script:
+        script.reply = lambda _: answer("4")
+        raylm.generate(script.url, data=data, output=str(tmp_path / "answers.jsonl"))
+        (result,) = raylm.evaluate(
+            script.url, data=data, metrics="exact_match", output=str(tmp_path / "scores")
+        ).results
+    sent = [request.get("prompt") or request["messages"] for request in script.requests]
+    assert (sent.count(PROMPT), sent.count([user("2 + 2?")])) == (2, 2)
+    assert [score.value for score in result.scores.values()] == [1]

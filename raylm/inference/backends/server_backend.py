@@ -13,6 +13,7 @@ from raylm.data.formats.reasoning import ParsedCompletion, parse_server_completi
 from raylm.data.inspection.convert import to_openai_format
 from raylm.data.problems import RowProblem
 from raylm.data.schema import Message
+from raylm.data.templates.final_space import split_final_space
 from raylm.errors import ConfigError, DataError, ServingError
 from raylm.inference.backends.client import CLIENT_OPTIONS, TOKENIZE, ApiClient, JsonObject, RequestFailed
 from raylm.inference.backends.protocol import Completion, Refusal, Reply, Request, TokenLogprob, add_system_prompt
@@ -122,7 +123,7 @@ class ServerBackend:
         body = {"model": self.model, **request.sampling.model_dump(mode="json"), **self._build_constraint(request)}
         body["stop"] = body["stop"] or None
         if isinstance(request.prompt, str):
-            body |= {"prompt": request.prompt, "logprobs": request.logprobs}
+            body |= {"prompt": split_final_space(request.prompt)[0], "logprobs": request.logprobs}
         else:
             body |= self._build_chat_fields(request, request.prompt)
         if self._client.is_llama_cpp:

@@ -27,7 +27,7 @@ def describe_reread_rows(earlier_run: AnyPath, report: DataReport) -> str:
     except (OSError, ValueError, StorageError):
         return ""
     now = report.summarize()
-    if before["rows"] != now["rows"]:
+    if before.get("num_windows") != 1 and before["rows"] != now["rows"]:
         return ""
     if _count_readable(before) != _count_readable(now):
         return f"Its text had {_count_readable(before):,} usable rows, and now has {_count_readable(now):,}."

@@ -39,7 +39,7 @@ def test_only_chosen_settings_are_sent_in_the_servers_terms(
     script: Script, owner: str, expected: dict[str, int]
 ) -> None:
     script.models = listing("m", owner=owner)
-    complete(script, prompt="a", sampling=SamplingConfig(repetition_penalty=2, seed=2**40 + 1))
+    complete(script, prompt="a ", sampling=SamplingConfig(repetition_penalty=2, seed=2**40 + 1))
     del script.requests[0]["key"]
     assert script.requests == [{"path": "/v1/completions", "model": "m", "prompt": "a", **expected}]
 
