@@ -177,8 +177,10 @@ def test_a_moved_sweep_continues_and_exports_its_winner(archive, tmp_path, ray_c
 def test_generation_continues(expected, capsys):
     assert main([*GENERATE, "output=answers.jsonl", "--json"]) == 0
     assert json.loads(capsys.readouterr().out)["resumed"] == 6
+    (log,) = Path(".unfinished.jsonl.raylm").glob("batches-*")
+    num_finished = sum(len(json.loads(line)["rows"]) for line in log.read_text().splitlines())
     assert main([*GENERATE, "output=unfinished.jsonl", "--json"]) == 0
-    assert json.loads(capsys.readouterr().out)["resumed"] == 2
+    assert json.loads(capsys.readouterr().out)["resumed"] == num_finished > 0
     assert Path("unfinished.jsonl").read_text() == Path("answers.jsonl").read_text()
 
 
