@@ -50,6 +50,7 @@ def test_reading_gives_the_recorded_results_and_changes_nothing(expected, tmp_pa
         assert sorted([row.row, row.loss, row.text] for row in explained) == sorted(rows), name
 
     stored = json.loads(Path("runs/done/raylm-evaluation.json").read_text())
+    (stored,) = stored.get("datasets", [stored])  # format 16 has a list of them
     evaluation = read_run_evaluation(RunDir(tmp_path / "runs/done"))
     assert [shown.scores for shown in evaluation.verdicts] == [shown["scores"] for shown in stored["verdicts"]]
     assert evaluation.verdicts
@@ -176,8 +177,10 @@ def test_a_moved_sweep_continues_and_exports_its_winner(archive, tmp_path, ray_c
 def test_generation_continues(expected, capsys):
     assert main([*GENERATE, "output=answers.jsonl", "--json"]) == 0
     assert json.loads(capsys.readouterr().out)["resumed"] == 6
+    (log,) = Path(".unfinished.jsonl.raylm").glob("batches-*")
+    num_finished = sum(len(json.loads(line)["rows"]) for line in log.read_text().splitlines())
     assert main([*GENERATE, "output=unfinished.jsonl", "--json"]) == 0
-    assert json.loads(capsys.readouterr().out)["resumed"] == 2
+    assert json.loads(capsys.readouterr().out)["resumed"] == num_finished > 0
     assert Path("unfinished.jsonl").read_text() == Path("answers.jsonl").read_text()
 
 
