@@ -45,7 +45,6 @@ def train(config: dict[str, Any]) -> None:
 
 
 def main(args: argparse.Namespace) -> None:
-    ray.init()
     use_gpu = "GPU" in ray.cluster_resources() if args.use_gpu == "auto" else args.use_gpu == "true"
     as_text = pyarrow.csv.ConvertOptions(default_column_type="string")  # or 02134 would become 2134
     tokens = raylm.tokenize(ray.data.read_csv(args.data, convert_options=as_text), args.model)
@@ -61,4 +60,5 @@ def main(args: argparse.Namespace) -> None:
 
 
 if __name__ == "__main__":
-    main(parser.parse_args())
+    with raylm.connect():
+        main(parser.parse_args())

@@ -74,8 +74,10 @@ class SourceConfig(BaseConfig):
     """Dataset format; `raylm data templates` lists them. `auto` detects it from each row's keys. `lines` reads a text
     file as one example per line."""
     columns: ColumnNames = {}
-    """Maps the format's keys to your column names, such as {question: problem, answer: solution}. A list joins several
-    columns, skipping any that a row lacks, and an empty list leaves out the column with that name."""
+    """Maps the format's keys to your column names, such as {question: problem, answer: solution}. Dots reach into a
+    nested value, as in `translation.en` or `choices.0`, and `answers.*` lists acceptable answers
+    (docs/data.md#nested-values). A list joins several columns, skipping any that a row lacks, and an empty list leaves
+    out the column with that name."""
     weight: float = Field(default=1.0, gt=0, le=1000)
     """How many times each row is used per epoch. 0.5 uses half the rows in one epoch and the rest in the next. Only for
     `data.train`."""
@@ -325,8 +327,8 @@ class DataConfig(BaseConfig):
     """Bytes of text per tokenization task and per cache file. Small windows use smaller pieces so that they can still
     sample many parts of a file."""
     cache: Annotated[bool | Location, Field(union_mode="left_to_right")] = True
-    """Cache tokenized rows for later epochs and runs. A folder or URI replaces the default location
-    (docs/data.md#the-cache)."""
+    """Cache tokenized rows for later epochs and runs. By default, local files are cached where only you can read them.
+    A folder or URI caches every dataset there instead (docs/data.md#the-cache)."""
 
     @property
     def max_piece_bytes(self) -> int:

@@ -36,6 +36,7 @@ from raylm.data.formats.renaming import (
     find_own_names,
     fold_name,
     get_mapped_columns,
+    get_mapped_names,
     name_columns_in,
     rename_columns,
 )
@@ -238,8 +239,9 @@ class PromptParser:
         aliases = self.file.aliases if self.file else {}
         written = _PROMPT_KEYS | _ANSWER_KEYS if prompt.expected and prompt.reference is None else _PROMPT_KEYS
         kept = [name for name in loaded if name in prompt.ignored_columns or aliases.get(name, name) not in written]
-        replaced = (original.keys() & self.columns.keys()) - get_mapped_columns(self.columns)
-        return {name: loaded[name] for name in kept} | {name: original[name] for name in sorted(replaced)}
+        touched = (original.keys() & self.columns.keys()) | get_mapped_columns(self.columns, original)
+        partly_used = (touched & original.keys()) - get_mapped_names(self.columns)  # replaced, or read by a path
+        return {name: loaded[name] for name in kept} | {name: original[name] for name in sorted(partly_used)}
 
     def _resolve_format(self, declared_format: str) -> str:
         return choose_prompt_format(self.format, declared_format, self.columns)

@@ -19,7 +19,8 @@ from torch import Tensor, nn
 
 from raylm.cluster.ray_jobs import exclude_from_uploads
 from raylm.config.train import TrainConfig
-from raylm.data.templates.resolve import AUTO, find_end_tokens, load_chat_template
+from raylm.data.templates.final_space import trim_generation_prompt
+from raylm.data.templates.resolve import AUTO, find_end_tokens, get_default_template, load_chat_template
 from raylm.errors import CheckpointError, ModelError
 from raylm.exporting.read_back import (
     TrainedModel,
@@ -91,7 +92,9 @@ def prepare_export_tokenizer(
     )
     data = config.data
     has_new_defaults = tokenizer.chat_template and (data.chat_template_kwargs or data.system)
-    if data.template != AUTO or uses_fallback or has_new_defaults:
+    own_template = get_default_template(tokenizer)
+    ends_in_space = trim_generation_prompt(own_template) != own_template
+    if data.template != AUTO or uses_fallback or has_new_defaults or ends_in_space:
         template = load_chat_template(
             data.template, tokenizer, model_config.path, data.chat_template_kwargs, data.fallback_template
         )

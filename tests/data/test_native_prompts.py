@@ -20,6 +20,8 @@ ROWS = [
     {"prompt": PROMPT, "completion": " 1"},
     {"prompt": PROMPT, "response": " 1"},
     {"input": PROMPT, "output": " 1"},
+    {"instruction": PROMPT, "input": "", "output": " 1"},
+    {"instruction": PROMPT, "chosen": " 1", "rejected": " 2"},
     {"prompt": PROMPT, "chosen": " 1", "rejected": " 2"},
     {"prompt": PROMPT, "completion": " 1", "label": True},
 ]

@@ -42,6 +42,8 @@ _TYPED = (Number, np.bool_, np.datetime64, datetime.date, datetime.time, datetim
 _PADDED_KEYS = (
     "role content",
     "role tool_calls",
+    "role parts",
+    "functionDeclarations",
     "from value",
     "messages",
     "type function",

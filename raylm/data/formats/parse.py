@@ -55,6 +55,7 @@ from raylm.data.formats.renaming import (
 )
 from raylm.data.formats.tool_markup import parse_tool_markup
 from raylm.data.formats.transcripts import parse_chat
+from raylm.data.native_prompts import is_native_prompt
 from raylm.data.problems import LayoutProblem, RowProblem, as_utf8
 from raylm.data.schema import (
     MESSAGE_LISTS,
@@ -256,7 +257,8 @@ def parse_row(
         unused |= {key for key in replaced if has_value(instance[key])}
     row.ignored_keys = find_ignored_keys(renamed)
     row.ignored_columns = tuple(sorted(map(as_utf8, unused)))
-    row.has_text_prompt = not texts.keys().isdisjoint(_PROMPT_KEYS)
+    is_native = "instruction" in texts and is_native_prompt(texts["instruction"] or texts.get("input", ""))
+    row.has_text_prompt = is_native or not texts.keys().isdisjoint(_PROMPT_KEYS)
     row.may_be_chat = may_be_chat and row.kind == "text2text"
     return row
 

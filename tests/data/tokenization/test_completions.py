@@ -15,11 +15,14 @@ import pytest
 from tokenizers import AddedToken, Regex, Tokenizer, decoders, models, normalizers, pre_tokenizers, trainers
 from transformers import PreTrainedTokenizerFast
 
+from raylm.config.load import load_config
 from raylm.config.serving import ModelArgs
+from raylm.config.train import TrainConfig
 from raylm.data.templates.presets import PRESETS
 from raylm.data.templates.resolve import load_chat_template
 from raylm.data.tokenization import encoder
 from raylm.data.tokenization.prompt_encoder import PromptEncoder
+from raylm.exporting.checkpoint import prepare_export_tokenizer
 from raylm.models.files.export_record import ExportRecord
 from raylm.models.tokenizer import load_tokenizer
 from raylm.serving.engine_args import resolve_template
@@ -208,7 +211,7 @@ def test_a_template_that_ends_in_a_space_trains_the_natural_first_token(name: st
     assert prompt == "system: Be brief.</s>user: Q?</s>assistant:"
 
 
-def test_a_server_leaves_out_that_space_too(tmp_path: Path) -> None:
+def test_exports_and_servers_leave_out_that_space_too(tmp_path: Path) -> None:
     tokenizer = _with_template("like_smollm2", ENDS_IN_SPACE)
     tokenizer.save_pretrained(build_tiny_model(tmp_path))
     served = resolve_template(ModelArgs(model=str(tmp_path)), str(tmp_path))
@@ -216,6 +219,8 @@ def test_a_server_leaves_out_that_space_too(tmp_path: Path) -> None:
     [sequences] = _tokenize(tokenizer, [chat("Q?", "Yes")])
     assert _find_prompts(sequences) == [tokenizer.apply_chat_template([user("Q?")], **options)]
     assert describe_template_mismatch(served, ExportRecord().add_template(tokenizer), "adapter") is None
+    config = load_config(TrainConfig, str(tmp_path), ["data=rows.jsonl"])
+    assert prepare_export_tokenizer(config, uses_fallback=False)[0].chat_template == served.engine["chat_template"]
 
 
 def test_a_rendered_prompt_is_sent_as_it_was_trained() -> None:
