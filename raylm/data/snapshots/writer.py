@@ -42,6 +42,7 @@ logger = logging.getLogger(__name__)
 FILE_BYTES = 128 * 2**20
 """JSON text per file. A task holds this much in memory."""
 _ROW_GROUP_BYTES = 2**20
+_WHOLE_ROWS = ColumnFilter(readers=())
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,19 +93,21 @@ class SnapshotWriter:
             OSError: The folder can't be written.
             StorageError: The folder can't be written.
         """
-        if not find_readers:
-            return StagedRows(list(map(self._stage, _read_object(data_object, max_rows, self._stage))), frozenset())
-        mailbox = FilterMailbox()
+        mailbox = FilterMailbox() if find_readers else None
 
         def stage_in_task(chunk: Chunk) -> Chunk:
-            column_filter = mailbox.fetch()
+            column_filter = mailbox.fetch() if mailbox else _WHOLE_ROWS
             return self._stage(chunk, column_filter) if column_filter else chunk
 
         chunks = _read_object(data_object, max_rows, stage_in_task)
-        first_rows = FirstRows.take(chunks)
-        column_filter = first_rows.fit_filter(data_object.where, find_readers)
-        _actor = mailbox.publish(column_filter) if data_object.is_on_ray and not first_rows.is_whole else None
-        staged = [self._stage(chunk, column_filter) for chunk in chain(first_rows.chunks, chunks)]
+        column_filter = _WHOLE_ROWS
+        if find_readers and mailbox:
+            first_rows = FirstRows.take(chunks)
+            chunks = chain(first_rows.chunks, chunks)
+            column_filter = first_rows.fit_filter(data_object.where, find_readers)
+            if data_object.is_on_ray and not first_rows.is_whole:
+                _actor = mailbox.publish(column_filter)  # lives until the rows are staged
+        staged = [self._stage(chunk, column_filter) if chunk.content else chunk for chunk in chunks]
         return StagedRows(staged, column_filter.unused)
 
     def write_files(self, data_object: DataObject, chunks: Sequence[Chunk], folder: str) -> list[str]:
@@ -138,11 +141,8 @@ class SnapshotWriter:
         dataset = from_values(plans).flat_map(as_stage(write_parquet), **place_work(is_background=len(plans) == 1))
         return set(stream_values(dataset, name=name))
 
-    def _stage(self, chunk: Chunk, column_filter: ColumnFilter | None = None) -> Chunk:
-        if not chunk.content:  # a task has staged it
-            return chunk
-        if column_filter:
-            chunk = chunk.drop_unused_columns(column_filter)
+    def _stage(self, chunk: Chunk, column_filter: ColumnFilter) -> Chunk:
+        chunk = chunk.drop_unused_columns(column_filter)
         (parse_path(self.root) / self.staging / chunk.name).write_bytes(chunk.content)
         return replace(chunk, content=b"")
 
