@@ -23,7 +23,7 @@ ROOT = Path(__file__).parents[2]
 FOLDERS = ("cluster", "examples", "jobs", "raylm", "serve", "tune")
 FILES = sorted(path.relative_to(ROOT) for folder in FOLDERS for path in (ROOT / folder).rglob("*.yaml"))
 PRESETS = Path("raylm/data/templates/presets.yaml")
-OF_OTHERS = ("cluster", "raylm/config/migration/keys.yaml", PRESETS)
+OF_OTHERS = ("cluster", "raylm/cluster/dashboard_home", "raylm/config/migration/keys.yaml", PRESETS)
 """Files of Kubernetes and `ray up` (tests/cluster/test_manifests.py), and tables that only raylm itself writes."""
 
 
