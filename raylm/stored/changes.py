@@ -97,5 +97,11 @@ CHANGES: list[Change] = [
     Added("inference settings", "data.*.hidden_rows", was=None),
     Added("inference settings", "data.*.null_cells", was=None),
     Added("inference settings", "data.*.python_literals", was=None),
+    Added("job", "request.hidden_rows", was=None),
+    Added("job", "request.null_cells", was=None),
+    Added("job", "request.python_literals", was=None),
+    Added("job", "request.validation_layout.hidden_rows", was=None),
+    Added("job", "request.validation_layout.null_cells", was=None),
+    Added("job", "request.validation_layout.python_literals", was=None),
 ]
 """An entry's `kind` is the name of a `Stored` type, or `settings` for training settings wherever they're stored."""

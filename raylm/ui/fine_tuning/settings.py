@@ -8,6 +8,7 @@ from pathlib import Path
 
 from pydantic import JsonValue
 
+from raylm.config.data import SHEET_CHOICES
 from raylm.config.load import load_config, to_yaml
 from raylm.config.train import TrainConfig
 from raylm.config.ui import UiConfig
@@ -162,4 +163,4 @@ def _build_source(path: Path, layout: FileLayout) -> Settings:
             raise DataError(str(path), problem, f"Set sheet to one of {join_names(map(repr, sheets))}.")
     elif layout.encoding:
         source["encoding"] = layout.encoding
-    return source
+    return source | layout.model_dump(include=set(SHEET_CHOICES), exclude_none=True)

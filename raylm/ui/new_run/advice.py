@@ -2,8 +2,9 @@
 
 import re
 
+from raylm.config.data import SHEET_CHOICES
 from raylm.errors import ColumnsError, RaylmError
-from raylm.ui.fine_tuning.fields import add_form_labels, needs_command_line
+from raylm.ui.fine_tuning.fields import LABELS, add_form_labels, needs_command_line
 
 _REWORDINGS = {
     r"set 'columns\.images=\[\]'": "choose “not used” for the image column",
@@ -26,6 +27,9 @@ _COMMAND_LINE = re.compile(r"`raylm |\bcolumns\.\w|\bobjective=(?!sft|dpo)|datas
 
 def explain_error(error: RaylmError) -> str:
     """Returns an error's message for the form."""
+    for override in error.overrides:
+        if (name := override.partition("=")[0]) in SHEET_CHOICES:
+            return f"{error.where}: {error.problem} Under Data, choose what to do with “{LABELS[name]}”."
     if not isinstance(error, ColumnsError):
         return adapt_advice(str(error))
     roles = [

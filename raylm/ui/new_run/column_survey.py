@@ -26,7 +26,7 @@ class ColumnSurvey:
     """What training would make of a file's columns without any settings. Only `names` is computed right away.
 
     Args:
-        file: With its sheet and encoding, but no columns.
+        file: With its read options, but no columns.
         rows: The file's first rows.
     """
 

@@ -152,8 +152,9 @@ class DataFile extends HTMLElement {
 
   // Shows the first rows with changed choices, which are only kept if that works.
   async #show(changes) {
-    const {file, sheet, encoding, format} = {...this.choices, ...changes}
-    const query = new URLSearchParams({file, sheet: sheet ?? "", encoding: encoding ?? ""})
+    const choices = {...this.choices, ...changes}
+    const {file, format} = choices
+    const query = new URLSearchParams(Object.entries(choices).filter(([, value]) => typeof value === "string"))
     this.rows.replaceChildren(file ? await fetchFragment(`views/new/rows?${query}`) : "")
     Object.assign(this.choices, changes)
     const formatMenu = this.rows.querySelector("[data-choice=format]")

@@ -3,13 +3,17 @@
 import json
 from dataclasses import dataclass
 from pathlib import Path
-from typing import get_args
+from typing import TYPE_CHECKING, get_args
 
 from pydantic import JsonValue
 
+from raylm.config.data import SHEET_CHOICES
 from raylm.errors import DataError
-from raylm.ui.fine_tuning.request import ColumnKey
+from raylm.ui.fine_tuning.request import ColumnKey, FileLayout
 from raylm.utils.formatting import shorten_text
+
+if TYPE_CHECKING:
+    from raylm.data.detection.resolve import SourceFile
 
 _NUM_SHOWN_ROWS = 4
 _MAX_CELL_CHARS = 300
@@ -49,17 +53,26 @@ class FirstRows:
     merged_row: int | None
 
 
-def read_upload_start(path: Path, *, sheet: str | None = None, encoding: str | None = None) -> FirstRows:
+def describe_upload(path: Path, layout: FileLayout) -> "SourceFile":
+    """Returns an upload with the answers that say how to read it, but no columns."""
+    from raylm.data.detection.resolve import SourceFile
+    from raylm.data.files.readers import ReadOptions
+
+    answers = layout.model_dump(include={"sheet", "encoding", *SHEET_CHOICES})
+    return SourceFile(str(path), options=ReadOptions(**answers))
+
+
+def read_upload_start(path: Path, layout: FileLayout | None = None) -> FirstRows:
     """Returns a file's columns.
 
     Raises:
         DataError: No row can be read, or the file has too many columns or one message per row.
     """
-    from raylm.data.detection.resolve import NUM_CHECKED_ROWS, SourceFile, load_objects, read_first_raw_rows
-    from raylm.data.files.readers import ReadOptions, format_position
+    from raylm.data.detection.resolve import NUM_CHECKED_ROWS, load_objects, read_first_raw_rows
+    from raylm.data.files.readers import format_position
     from raylm.ui.new_run.column_survey import ColumnSurvey
 
-    file = SourceFile(str(path), options=ReadOptions(sheet=sheet, encoding=encoding))
+    file = describe_upload(path, layout or FileLayout())
     raw_rows = read_first_raw_rows(file, NUM_CHECKED_ROWS)
     if not raw_rows:
         raise DataError(str(path), "has no rows.", "Add examples, below the column names if it's a table.")

@@ -1,7 +1,9 @@
-"""Finds what the form has to ask before an upload can be read: its sheet, its encoding, or what a text file holds."""
+"""Finds what the form has to ask before an upload can be read: its sheet, its encoding, what a text file holds,
+or what to do with unclear rows."""
 
 import codecs
-from dataclasses import dataclass, replace
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from pathlib import Path
 
@@ -10,8 +12,14 @@ from raylm.storage.text import START_BYTES, decode_start, find_encoding
 from raylm.ui.fine_tuning.request import ENCODINGS, FileLayout
 from raylm.ui.fine_tuning.settings import list_upload_sheets
 from raylm.ui.new_run.advice import adapt_advice
-from raylm.ui.new_run.first_rows import FirstRows, read_upload_start
+from raylm.ui.new_run.first_rows import FirstRows, describe_upload, read_upload_start
 
+_CHOICES = {
+    "hidden_rows": {"skip": "skip them", "keep": "use them too"},
+    "null_cells": {"empty": "treat them as empty", "text": "use the word as text"},
+    "python_literals": {"json": "convert them to JSON", "text": "use them as they are"},
+}
+"""Setting for unclear rows -> its values, with their labels."""
 _CHUNK_BYTES = 2**20
 _NUM_TABLE_LINES = 20
 
@@ -21,12 +29,13 @@ class UploadView:
     """What the form shows of an upload.
 
     Attributes:
-        layout: The sheet and encoding that were chosen, if they apply.
+        layout: The answers that apply to this file.
         sheets: The sheets to choose from, if there are several.
         is_text: Whether it's a document or lines, without columns.
         may_be_table: Whether it's a text file whose lines look like rows.
+        choices: The settings for unclear rows that apply, with the label of each value.
         start: None for a text file, and until the rows can be read.
-        problem: Why the rows can't be read with this sheet or encoding.
+        problem: Why the rows can't be read with these answers.
     """
 
     layout: FileLayout
@@ -34,16 +43,16 @@ class UploadView:
     needs_encoding: bool
     is_text: bool
     may_be_table: bool
+    choices: dict[str, dict[str, str]] = field(default_factory=dict)
     start: FirstRows | None = None
     problem: str = ""
 
 
-def inspect_upload(path: Path, *, sheet: str | None = None, encoding: str | None = None) -> UploadView:
+def inspect_upload(path: Path, answers: Mapping[str, str]) -> UploadView:
     """Returns an upload's questions, and its first rows once they're answered.
 
     Args:
-        sheet: Ignored if the file doesn't have it, because it may have been chosen for an earlier upload.
-        encoding: Ignored if the file doesn't need one.
+        answers: By field of FileLayout. Those that don't apply are ignored, because they may be for an earlier upload.
 
     Raises:
         DataError: The file can't be used, whatever the user chooses.
@@ -55,6 +64,8 @@ def inspect_upload(path: Path, *, sheet: str | None = None, encoding: str | None
     is_text = path.suffix in TEXT_SUFFIXES
     lines = [] if sheets else _read_first_lines(path, is_text=is_text)
     needs_encoding = not sheets and not _is_unicode(path)
+    sheet = answers.get("sheet")
+    encoding = answers.get("encoding")
     layout = FileLayout(
         sheet=sheet if sheet in sheets else None,
         encoding=encoding if needs_encoding and encoding in ENCODINGS else None,
@@ -65,13 +76,52 @@ def inspect_upload(path: Path, *, sheet: str | None = None, encoding: str | None
     if is_text or (view.sheets and not layout.sheet):
         return view
     try:
-        return replace(view, start=read_upload_start(path, sheet=layout.sheet, encoding=layout.encoding))
+        if _has_hidden_rows(path, layout):
+            view = _ask(view, "hidden_rows", answers)
+            if not view.layout.hidden_rows:
+                return view
+        for name in _find_unclear_cells(path, view.layout.model_dump_json()):
+            view = _ask(view, name, answers)
+        return replace(view, start=read_upload_start(path, view.layout))
     except DataError as error:
-        if not (view.sheets or needs_encoding):
+        if not (view.sheets or needs_encoding or view.choices):
             raise
-        if not (layout.sheet or layout.encoding):  # the form asks for the encoding
+        if needs_encoding and not layout.encoding:  # the form asks for it
             return view
         return replace(view, problem=adapt_advice(f"The file {error.problem} {error.remedy}"))
+
+
+def _ask(view: UploadView, name: str, answers: Mapping[str, str]) -> UploadView:
+    """Adds one of _CHOICES, with its answer if there is one."""
+    answer = answers.get(name)
+    layout = view.layout.model_copy(update={name: answer if answer in _CHOICES[name] else None})
+    return replace(view, layout=layout, choices=view.choices | {name: _CHOICES[name]})
+
+
+def _has_hidden_rows(path: Path, layout: FileLayout) -> bool:
+    from raylm.data.detection.choices import check_choices
+
+    try:
+        check_choices([describe_upload(path, layout)], {}, uses_answers=False)
+    except DataError as error:
+        if not error.overrides:
+            raise
+        return True
+    return False
+
+
+@lru_cache(maxsize=64)  # an upload never changes
+def _find_unclear_cells(path: Path, layout_json: str) -> list[str]:
+    """Returns the settings that would change any cell. The preview tells whether the columns' roles require them."""
+    from raylm.data.files.readers import SHEET_SUFFIXES, read_rows
+    from raylm.data.schema import MISSING_MARK, PYTHON_MARK
+
+    if path.suffix not in SHEET_SUFFIXES:
+        return []
+    marks = {"null_cells": MISSING_MARK, "python_literals": PYTHON_MARK}
+    file = describe_upload(path, FileLayout.model_validate_json(layout_json))
+    texts = (raw.text for raw in read_rows(file.path, file.options) if raw.text)
+    return sorted({name for text in texts for name, mark in marks.items() if mark in text})
 
 
 def _read_first_lines(path: Path, *, is_text: bool) -> list[str]:

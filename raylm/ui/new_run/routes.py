@@ -84,13 +84,15 @@ def create_router(config: UiConfig) -> APIRouter:
         return render("ui/new_run/uploads.html.jinja", uploads=store.read_all())
 
     @router.get("/rows")
-    def show_first_rows(file: str, sheet: str | None = None, encoding: str | None = None) -> str:
+    def show_first_rows(file: str, connection: Request) -> str:
         upload = store.find(file)
         try:
-            view = inspect_upload(store.locate(upload), sheet=sheet, encoding=encoding)
+            view = inspect_upload(store.locate(upload), connection.query_params)
         except DataError as error:
             raise DataError(store.replace_path(error.where, upload), error.problem, error.remedy) from None
-        return render("ui/new_run/rows.html.jinja", view=view, keys=get_args(ColumnKey), encodings=ENCODINGS)
+        return render(
+            "ui/new_run/rows.html.jinja", view=view, keys=get_args(ColumnKey), encodings=ENCODINGS, labels=LABELS
+        )
 
     @router.post("/preview")
     def show_preview(request: JobRequest) -> str:

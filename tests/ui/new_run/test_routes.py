@@ -10,10 +10,12 @@ from pathlib import Path
 import psutil
 import pytest
 from fastapi import Request
+from openai import BadRequestError
 
 from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.config.ui import UiConfig
+from raylm.ui.fine_tuning.fields import LABELS
 from raylm.ui.fine_tuning.jobs import find_job
 from raylm.ui.fine_tuning.request import JobRequest
 from raylm.ui.new_run.advice import adapt_advice
@@ -157,6 +159,62 @@ def test_a_job_reads_the_chosen_sheet_but_no_hidden_one(api: Api) -> None:
     assert "<mark>New" in post_preview(api, file_id, sheet="New")
     for fields in ({}, {"sheet": "Hidden"}):
         assert "Set sheet to one of 'Old', 'New'." in post_preview(api, file_id, **fields)
+
+
+def find_answers(rows: str) -> dict[str, bool]:
+    """Returns the value of each option in a file's questions, and whether it's selected."""
+    return {option["value"]: "selected" in option for option in Page(rows).find("option") if option.get("value")}
+
+
+@pytest.mark.parametrize(
+    ("name", "answer", "trained"),
+    [
+        ("hidden_rows", "Secret.", {"skip": None, "keep": "Secret."}),
+        ("null_cells", "NULL", {"empty": None, "text": "NULL"}),
+        ("python_literals", "{'a': None}", {"json": '{"a": null}', "text": "{'a': None}"}),
+    ],
+)
+def test_unclear_rows_need_a_choice(api: Api, name: str, answer: str, trained: dict[str, str | None]) -> None:
+    table = [["x", "y"], ["First?", answer], *[[f"Is it {number}?", "[1]"] for number in range(20)]]
+    file_id = upload(api, "a.xlsx", build_workbook({"A": table}, hidden_rows=[2] if name == "hidden_rows" else []))
+    columns = {"prompt": "x", "response": "y"}
+    rows = api.http.get(f"/views/new/rows?file={file_id}").text
+    assert f'data-choice="{name}"' in rows
+    assert find_answers(rows) == dict.fromkeys(trained, False)
+    assert post_preview(api, file_id, columns=columns).endswith(f"choose what to do with “{LABELS[name]}”.")
+    with pytest.raises(BadRequestError, match=f"a.xlsx.*Set {name}=") as refusal:
+        api.create(file_id, columns=columns)
+    assert "command line" not in refusal.value.message
+
+    for value, text in trained.items():
+        rows = api.http.get(f"/views/new/rows?file={file_id}&{name}={value}").text
+        assert find_answers(rows) == {other: other == value for other in trained}
+        assert 'data-column="y"' in rows
+        preview = html.unescape(post_preview(api, file_id, columns=columns, **{name: value}))
+        assert f"<dt>Rows</dt><dd>{21 if text else 20}</dd>" in preview
+        assert f"<mark>{text or '[1]'}" in preview
+
+    layout = {"columns": columns, name: value}
+    with occupy_machine(api):
+        job = api.create(api.upload(make_chats(20)), validation_file=file_id, validation_layout=layout)
+        config = load_config(TrainConfig, find_job(api.config, job.id).folder.yaml)
+    assert (getattr(config.data.train[0], name), getattr(config.data.eval[0], name)) == (None, value)
+    clone = Page(api.http.get(f"/views/new?clone={job.id}").text)
+    assert [json.loads(file["data-choices"])[name] for file in clone.find("data-file")] == [None, value]
+
+
+def test_only_choices_that_change_the_file_are_offered(api: Api) -> None:
+    stale = "hidden_rows=keep&null_cells=other"
+    assert "data-choice" not in api.http.get(f"/views/new/rows?file={api.upload(TICKETS, 'a.csv')}&{stale}").text
+    late = api.upload("prompt,response\n" + "Hi,Hello.\n" * 6000 + "Hi,NULL\n", "a.csv")
+    assert find_answers(api.http.get(f"/views/new/rows?file={late}&{stale}").text) == {"empty": False, "text": False}
+
+
+def test_a_choice_that_leaves_no_rows_can_be_changed(api: Api) -> None:
+    file_id = upload(api, "a.xlsx", build_workbook({"A": [["prompt", "response"], ["Hi", "Yo"]]}, hidden_rows=[2]))
+    rows = api.http.get(f"/views/new/rows?file={file_id}&hidden_rows=skip").text
+    assert 'class="error"' in rows
+    assert find_answers(rows) == {"skip": True, "keep": False}
 
 
 @pytest.mark.parametrize(
