@@ -13,13 +13,14 @@ from raylm.data.detection.resolve import SourceFile, decide_columns
 from raylm.data.detection.rows import check_columns, read_first_rows
 from raylm.data.files.readers import SHEET_SUFFIXES, read_rows
 from raylm.data.formats.content import has_value, is_filled, is_messages
+from raylm.data.formats.nested_values import has_column
 from raylm.data.formats.parse import ParsedRow
 from raylm.data.formats.preference_pairs import classify_row
 from raylm.data.formats.renaming import (
     COMPLETION_KEYS,
 )
 from raylm.data.schema import parse_if_json
-from raylm.errors import DataError
+from raylm.errors import ColumnsError, DataError
 
 
 class ColumnSurvey:
@@ -59,10 +60,20 @@ class ColumnSurvey:
         used = {name for row in rows for name, value in row.items() if has_value(value)} - unused
         return {name: aliases.get(name, name) for name in used}
 
+    def list_advised_paths(self) -> list[str]:
+        """Returns the nested values that the preview's advice would name, such as `translation.en`."""
+        try:
+            check_columns([self._file], {})
+        except DataError as error:
+            advised = error.columns.values() if isinstance(error, ColumnsError) else ()
+            names = [name for names in advised for name in ([names] if isinstance(names, str) else names)]
+            return [name for name in dict.fromkeys(names) if name not in self.names]
+        return []
+
     def must_be_listed(self, name: str) -> bool:
         """Returns whether `columns` must name a column in a list, which allows missing values and converts to text."""
         needs_conversion = not self.has_format and any(_needs_conversion(name, row.get(name)) for row in self._rows)
-        return needs_conversion or any(name not in row for row in self._rows)
+        return needs_conversion or any(not has_column(row, name) for row in self._rows)
 
     @cached_property
     def _file(self) -> SourceFile:

@@ -1,6 +1,7 @@
 """Reads an upload's first rows and shows the column roles and objective that training detects."""
 
 import json
+from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, get_args
@@ -85,14 +86,16 @@ def read_upload_start(path: Path, layout: FileLayout | None = None) -> FirstRows
         problem = f"has {len(survey.names):,} columns, but the web UI can only show {_MAX_COLUMNS}."
         raise DataError(str(path), problem, "Remove the columns you don't need and upload it again.")
     keys = survey.find_keys()
+    names = survey.names
     roles = {}
     if not survey.has_format:
-        roles = dict.fromkeys(survey.names, "")
+        names = names + survey.list_advised_paths()
+        roles = dict.fromkeys(names, "")
     elif set(keys.values()) <= _ROLES.keys():
         roles = {name: _ROLES[key] for name, key in keys.items()}
     columns = []
-    for name in survey.names:
-        cells = [_format_cell(row.get(name, "")) for row in rows[:_NUM_SHOWN_ROWS]]
+    for name in names:
+        cells = [_format_cell(row, name) for row in rows[:_NUM_SHOWN_ROWS]]
         key = roles.get(name, "") if roles else "automatic"
         columns.append(UploadColumn(name, key, survey.must_be_listed(name), cells))
     suspects = (
@@ -111,7 +114,14 @@ def _holds_rows(row: dict[str, str]) -> bool:
     return False
 
 
-def _format_cell(value: JsonValue) -> str:
+def _format_cell(row: Mapping[str, JsonValue], name: str) -> str:
+    from raylm.data.formats.nested_values import read_column
+    from raylm.data.problems import RowProblem
+
+    try:
+        value = read_column(row, name)
+    except (LookupError, RowProblem):
+        return ""
     text = value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)
     text = text.encode(errors="replace").decode()  # JSON can have half of a surrogate pair
     return shorten_text(text, _MAX_CELL_CHARS)

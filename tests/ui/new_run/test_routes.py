@@ -106,6 +106,35 @@ def test_advice_says_what_the_form_can_set(api: Api, table: str, advice: str) ->
     assert str(api.folder) not in error
 
 
+def test_nested_values_that_the_advice_names_can_be_chosen(api: Api) -> None:
+    file_id = api.upload([{"translation": {"en": "Good night", "de": "Gute Nacht"}}] * 3)
+    assert "prompt for “translation.en” and response for “translation.de”" in post_preview(api, file_id)
+    rows = api.http.get(f"/views/new/rows?file={file_id}").text
+    assert re.findall('data-column="(.*?)"', rows) == ["translation", "translation.en", "translation.de"]
+    assert "<div>Gute Nacht</div>" in rows
+    columns = {"prompt": "translation.en", "response": "translation.de"}
+    assert "<mark>Gute Nacht" in post_preview(api, file_id, columns=columns, ignored_columns=["translation"])
+
+
+@pytest.mark.parametrize(
+    "document",
+    [
+        {"version": 1, "faqs": [{"question": "When?", "answer": "Today"}]},
+        {
+            "data": [
+                {"paragraphs": [{"context": "Today", "qas": [{"question": "When?", "answers": [{"text": "Today"}]}]}]}
+            ]
+        },
+        {"intents": [{"tag": "time", "patterns": ["When?", "Which day?"], "responses": ["Today"]}]},
+        {"contents": [{"role": "user", "parts": [{"text": "When?"}]}, {"role": "model", "parts": [{"text": "Today"}]}]},
+    ],
+)
+def test_common_json_shapes_need_no_roles(api: Api, document: object) -> None:
+    file_id = api.upload([document], "a.json")
+    assert set(find_roles(api.http.get(f"/views/new/rows?file={file_id}").text)) == {"automatic"}
+    assert "<mark>Today" in post_preview(api, file_id)
+
+
 def test_the_preview_explains_each_kind_of_skipped_row(api: Api) -> None:
     table = "prompt,response\n" + "Hi,Hello\n" * 100 + "Hi,\n" * 2 + "Hi " * 300 + ",Hello\n"
     request = {"model": api.config.models[0], "training_file": api.upload(table, "a.csv"), "max_seq_len": 128}
