@@ -1,15 +1,20 @@
 """Reads an upload's first rows and shows the column roles and objective that training detects."""
 
 import json
+from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import get_args
+from typing import TYPE_CHECKING, get_args
 
 from pydantic import JsonValue
 
+from raylm.config.data import SHEET_CHOICES
 from raylm.errors import DataError
-from raylm.ui.fine_tuning.request import ColumnKey
+from raylm.ui.fine_tuning.request import ColumnKey, FileLayout
 from raylm.utils.formatting import shorten_text
+
+if TYPE_CHECKING:
+    from raylm.data.detection.resolve import SourceFile
 
 _NUM_SHOWN_ROWS = 4
 _MAX_CELL_CHARS = 300
@@ -49,17 +54,26 @@ class FirstRows:
     merged_row: int | None
 
 
-def read_upload_start(path: Path, *, sheet: str | None = None, encoding: str | None = None) -> FirstRows:
+def describe_upload(path: Path, layout: FileLayout) -> "SourceFile":
+    """Returns an upload with the answers that say how to read it, but no columns."""
+    from raylm.data.detection.resolve import SourceFile
+    from raylm.data.files.readers import ReadOptions
+
+    answers = layout.model_dump(include={"sheet", "encoding", *SHEET_CHOICES})
+    return SourceFile(str(path), options=ReadOptions(**answers))
+
+
+def read_upload_start(path: Path, layout: FileLayout | None = None) -> FirstRows:
     """Returns a file's columns.
 
     Raises:
         DataError: No row can be read, or the file has too many columns or one message per row.
     """
-    from raylm.data.detection.resolve import NUM_CHECKED_ROWS, SourceFile, load_objects, read_first_raw_rows
-    from raylm.data.files.readers import ReadOptions, format_position
+    from raylm.data.detection.resolve import NUM_CHECKED_ROWS, load_objects, read_first_raw_rows
+    from raylm.data.files.readers import format_position
     from raylm.ui.new_run.column_survey import ColumnSurvey
 
-    file = SourceFile(str(path), options=ReadOptions(sheet=sheet, encoding=encoding))
+    file = describe_upload(path, layout or FileLayout())
     raw_rows = read_first_raw_rows(file, NUM_CHECKED_ROWS)
     if not raw_rows:
         raise DataError(str(path), "has no rows.", "Add examples, below the column names if it's a table.")
@@ -72,14 +86,16 @@ def read_upload_start(path: Path, *, sheet: str | None = None, encoding: str | N
         problem = f"has {len(survey.names):,} columns, but the web UI can only show {_MAX_COLUMNS}."
         raise DataError(str(path), problem, "Remove the columns you don't need and upload it again.")
     keys = survey.find_keys()
+    names = survey.names
     roles = {}
     if not survey.has_format:
-        roles = dict.fromkeys(survey.names, "")
+        names = names + survey.list_advised_paths()
+        roles = dict.fromkeys(names, "")
     elif set(keys.values()) <= _ROLES.keys():
         roles = {name: _ROLES[key] for name, key in keys.items()}
     columns = []
-    for name in survey.names:
-        cells = [_format_cell(row.get(name, "")) for row in rows[:_NUM_SHOWN_ROWS]]
+    for name in names:
+        cells = [_format_cell(row, name) for row in rows[:_NUM_SHOWN_ROWS]]
         key = roles.get(name, "") if roles else "automatic"
         columns.append(UploadColumn(name, key, survey.must_be_listed(name), cells))
     suspects = (
@@ -98,7 +114,14 @@ def _holds_rows(row: dict[str, str]) -> bool:
     return False
 
 
-def _format_cell(value: JsonValue) -> str:
+def _format_cell(row: Mapping[str, JsonValue], name: str) -> str:
+    from raylm.data.formats.nested_values import read_column
+    from raylm.data.problems import RowProblem
+
+    try:
+        value = read_column(row, name)
+    except (LookupError, RowProblem):
+        return ""
     text = value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)
     text = text.encode(errors="replace").decode()  # JSON can have half of a surrogate pair
     return shorten_text(text, _MAX_CELL_CHARS)
