@@ -59,7 +59,7 @@ from raylm.training.resume.fingerprint import (
     write_piece_list,
 )
 from raylm.training.resume.point import ResumePoint, describe_resume, find_resume_point
-from raylm.training.resume.rows import describe_reread_rows, suggest_earlier_release
+from raylm.training.resume.rows import describe_reread_answers, describe_reread_rows, suggest_earlier_release
 from raylm.training.score_name import name_score
 from raylm.training.snapshots import check_lazy_objects
 from raylm.utils.formatting import format_labeled
@@ -225,7 +225,9 @@ def _check_unchanged(run: OpenRun, attempt: Attempt, data: PreparedData) -> None
     if earlier is None:
         return
     earlier_run = point.checkpoint.parent.parent if point.origin and point.checkpoint else run.dir.store
-    reread = describe_reread_rows(earlier_run, data.report) if _is_retokenized(earlier, attempt, data) else ""
+    reread = ""
+    if _is_retokenized(earlier, attempt, data):
+        reread = describe_reread_answers(earlier, data.dataset.base) or describe_reread_rows(earlier_run, data.report)
     compared = attempt if reread else _excuse_tokens(point, attempt, data)
     try:
         point.check(run.dir, attempt.settings, compared.fingerprint)

@@ -1,5 +1,6 @@
 """A run records every value that it used, and keeps it when the defaults or the tokens change."""
 
+from functools import partial
 from itertools import islice
 
 import pytest
@@ -16,6 +17,7 @@ from raylm.sdk.training import read_if_stored
 from raylm.tuning.earlier_trials import EarlierTrials
 from raylm.tuning.sweep_dir import MARKER, SweepDir
 from raylm.tuning.sweep_file import write_sweep_file
+from tests.data.support import write_rows
 from tests.stored.support import ARCHIVES, unpack
 from tests.support import in_process
 
@@ -159,3 +161,18 @@ def test_a_run_whose_rows_are_read_differently_stops_but_exports(name, reading, 
     assert "this release reads other rows from it than raylm 0.9.0" in caught.value.remedy
     assert raylm.export(f"runs/{name}", output="again").step == 3
     assert main(["report", f"runs/{name}"]) == 0
+
+
+@pytest.mark.integration
+def test_a_run_that_trained_on_squads_answers_as_json_stops(tiny_model_dir, tmp_path, monkeypatch):
+    rows = [{"question": f"Who is {n}?", "answers": {"text": ["Al"], "answer_start": [n]}} for n in range(4)]
+    data = write_rows(tmp_path / "squad.jsonl", rows)
+    settings = [f"model={tiny_model_dir}", f"data={data}", "columns.prompt=question", "columns.response=answers"]
+    settings += [f"output={tmp_path}/run", "cache=false", "global_batch_size=2", "resume=auto"]
+    with monkeypatch.context() as earlier_release:
+        earlier_release.setattr("raylm.data.formats.renaming.read_answer", lambda row, name: row[name])
+        earlier_release.setattr("raylm.training.attempt.Attempt", partial(Attempt, format=16))
+        in_process.train(None, [*settings, "max_steps=1"])
+    with pytest.raises(CheckpointError, match=r"It read the column answers in .*squad\.jsonl as JSON") as caught:
+        in_process.train(None, [*settings, "max_steps=2"])
+    assert "raylm export" in caught.value.remedy

@@ -20,9 +20,10 @@ from raylm.data.files.table_rows import dump_row
 from raylm.data.formats.content import has_value, load_row
 from raylm.data.formats.hashes import hash_conversation
 from raylm.data.formats.images import PLACEHOLDER
+from raylm.data.formats.nested_values import group_paths, keep_paths
 from raylm.data.formats.parse import ParsedRow
 from raylm.data.formats.parse_prompts import choose_prompt_format, parse_prompt_row
-from raylm.data.formats.renaming import get_mapped_columns, rename_columns
+from raylm.data.formats.renaming import get_mapped_columns, get_mapped_names, rename_columns
 from raylm.data.problems import DropReason, RowProblem, as_row_problem
 from raylm.data.prompts import DatasetPrompt, PromptParser, PromptUse, serialize_reward_arguments
 from raylm.data.schema import Message, SpelledFloat, load_json
@@ -188,6 +189,26 @@ class ColumnFilter:
         """Returns a row without its unused columns. A row whose columns can't be told apart keeps only its problem."""
         if raw.text is None or self.keeps_all:
             return raw
+        return self._drop_nested_values(self._drop_columns(raw))
+
+    def _drop_nested_values(self, raw: RawRow) -> RawRow:
+        """Where `columns` has a path such as `ticket.body`, the column's other parts are unused too."""
+        names = {name for reader in self.readers for name in get_mapped_names(reader.file.columns)}
+        if raw.text is None or not any("." in name for name in names) or not (row := _load_object(raw.text)):
+            return raw
+        expected = None
+        for column, paths in group_paths(names, row).items():
+            if (kept := keep_paths(row[column], paths)) is row[column]:
+                continue
+            expected = expected or self._read(raw.text or "", raw.format)
+            text = dump_row({**row, column: kept})
+            if self._read(text, raw.format) == expected:  # a reward may name the whole column
+                row[column] = kept
+                raw = replace(raw, text=text)
+        return raw
+
+    def _drop_columns(self, raw: RawRow) -> RawRow:
+        assert raw.text is not None
         row = _load_object(raw.text)
         names = self._list_other_columns(row or {})
         if row is not None and not names:

@@ -57,6 +57,32 @@ def lists_items(row: Mapping[str, Any], name: str) -> bool:
     return EVERY_ITEM in name and EVERY_ITEM in name[len(find_column(name, row)) :].split(".")
 
 
+def keep_paths(value: Any, paths: Collection[str]) -> Any:
+    """Returns a value without the parts that none of these paths lead into. The empty path stands for all of it."""
+    if "" in paths or not isinstance(container := parse_container(value), dict | list):
+        return value
+    if isinstance(container, dict):
+        inner_paths = group_paths(paths, container)
+        kept: Any = {key: keep_paths(item, inner_paths[key]) for key, item in container.items() if key in inner_paths}
+    else:
+        steps = [path.partition(".") for path in paths]
+        kept = []
+        for position, item in enumerate(container):
+            names = (EVERY_ITEM, str(position), str(position - len(container)))
+            rests = [rest for step, _, rest in steps if step in names]
+            kept.append(keep_paths(item, rests) if rests else None)
+    return value if kept == container else kept
+
+
+def group_paths(names: Collection[str], columns: Collection[str]) -> dict[str, list[str]]:
+    """Returns the columns that some names start from, each with the paths inside it."""
+    groups: dict[str, list[str]] = {}
+    for name in names:
+        if (column := find_column(name, columns)) in columns:
+            groups.setdefault(column, []).append(name[len(column) + 1 :])
+    return groups
+
+
 def _read_inside(value: Any, path: str) -> Any:
     if isinstance(value, UnusableText):
         raise RowProblem(value.problem)

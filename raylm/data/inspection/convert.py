@@ -20,7 +20,7 @@ from raylm.data.formats.parse import ParsedRow
 from raylm.data.formats.preference_pairs import classify_row, select_pair
 from raylm.data.formats.renaming import find_own_names, fold_name, rename_columns
 from raylm.data.prompts import PromptUse
-from raylm.data.schema import dump_json
+from raylm.data.schema import MissingText, dump_json
 from raylm.errors import DataError
 from raylm.storage.locks import work_folder
 from raylm.storage.urls import hide_secrets
@@ -92,6 +92,8 @@ def format_prompt_rows(rows: pa.Table, files: Sequence[SourceFile], use: PromptU
         original = load_row(raw["text"], plain=file.options.plain)
         named = {name: original[name] for name in sorted(use.reward_columns or ()) if name in original}
         row = named | rename_columns(original, file.columns)
+        # In JSON, `NULL` would be text.
+        row |= {name: None for name, cell in row.items() if isinstance(cell, MissingText) and name not in named}
         own_names = find_own_names(row, file.aliases)  # these few rows might not give the same guess
         if "prompt" in own_names:
             row["prompt"] = row[own_names["prompt"]]
@@ -138,11 +140,22 @@ def to_standalone_object(row: ParsedRow, path: str) -> dict[str, Any]:
         return {"input_ids": row.tokens[0], "labels": row.tokens[1]}
     if row.kind == "image_text":
         return {**row.fields, "messages": [_locate_images(message, path) for message in row.fields["messages"]]}
+    if row.kind == "conversation" and row.other_answers and (listed := _to_squad_object(row)):
+        return listed
     if row.kind == "conversation" and (texts := row.find_prompt_and_completion()):
-        if row.other_answers:
-            return {"question": texts[0], "answers": {"text": [texts[1], *row.other_answers], "answer_start": []}}
         return {"question": texts[0], "answer": texts[1]}  # unlike a message, it may already have the chat template
     return _to_json_object(row)
+
+
+def _to_squad_object(row: ParsedRow) -> dict[str, Any] | None:
+    """Returns a row in the format that can list all its acceptable answers. None if it has earlier turns."""
+    *earlier, question, answer = row.fields["messages"]
+    if [message["role"] for message in earlier] not in ([], ["system"]):
+        return None
+    system = {"system": earlier[0]["content"]} if earlier else {}
+    options = {key: value for key, value in row.fields.items() if key != "messages"}
+    answers = {"text": [answer["content"], *row.other_answers], "answer_start": []}
+    return {**system, "question": question["content"], "answers": answers, **options}
 
 
 def _to_pair_object(row: ParsedRow, path: str) -> dict[str, Any]:

@@ -11,6 +11,7 @@ from raylm.config.evaluation import OPEN_ANSWER_METRICS, EvaluateConfig, TaskCon
 from raylm.config.objective import LABELED, PAIRS, PROMPTS, SUPERVISED
 from raylm.config.rollout import RewardSources, RolloutConfig
 from raylm.data.dataset import FileDataset, Use, open_dataset
+from raylm.data.detection.choices import check_choices
 from raylm.data.detection.resolve import SourceFile
 from raylm.data.detection.rows import FileRow
 from raylm.data.duplicates.texts import read_row_text
@@ -183,6 +184,8 @@ def read_dataset_jobs(config: EvaluateConfig, folder: str | None = None, model: 
         dataset = open_dataset([source], use, "the data setting", config=_as_dataset(config, ()).config, model=weights)
         dataset.log_layouts()
         files = dataset.files
+        if config.rewards and config.scores_answers:  # the rows are opened as prompts, but their answers count too
+            check_choices(files, config.role_map, uses_answers=True)
         if has_only_prompts and not config.rewards:
             check_prompt_columns(files, config.role_map, NO_REWARDS)
         else:

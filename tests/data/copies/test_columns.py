@@ -8,7 +8,9 @@ from typing import Any
 import pandas as pd
 import pytest
 
+from raylm.config.data import SourceConfig
 from raylm.config.train import TrainConfig
+from raylm.data.dataset import Use, open_dataset
 from raylm.data.snapshots.objects import load_with_objects
 from raylm.errors import ColumnsError, ConfigError, DataError
 from raylm.runs.run_dir import HELD_OUT_FILE
@@ -50,6 +52,18 @@ LAYOUTS: dict[str, tuple[dict[str, Any], dict[str, Any]]] = {
     "ignored": ({"prompt": "ask N", "response": "say N", "system": MARKER}, {"data.columns": {"system": []}}),
     "joined": ({"a": "ask", "b": "N", "c": "say N"}, {"data.columns": {"prompt": ["a", "b"], "response": "c"}}),
     "nested": ({"a": "ask N", "b": {"text": ["say N"]}}, {"data.columns": {"prompt": "a", "response": "b.text"}}),
+    "parts": (
+        {"ticket": {"email": MARKER, "body": "ask N", "replies": [{"text": MARKER}, {"text": "say N", "by": MARKER}]}},
+        {"data.columns": {"prompt": "ticket.body", "response": "ticket.replies.-1.text"}},
+    ),
+    "encoded": (
+        {"a": "ask N", "b": json.dumps([{"text": "yes", "by": MARKER}, {"text": "sure"}])},
+        {"data.columns": {"prompt": "a", "response": "b.*.text"}},
+    ),
+    "squad": (
+        {"a": "ask N", "b": {"text": ["say N", "or N"], "answer_start": [1, 2]}},
+        {"data.columns": {"prompt": "a", "response": "b.text"}},
+    ),
     "gemini": ({"contents": GEMINI, "systemInstruction": {"parts": [{"text": "be brief"}]}}, {}),
     "pairs": ({"prompt": "ask N", "chosen": "good N", "rejected": "bad N"}, {"objective.name": "dpo"}),
     "labels": ({"prompt": "ask N", "completion": "say N", "label": True}, {"objective.name": "kto"}),
@@ -220,3 +234,29 @@ def test_errors_about_an_objects_columns_list_them_all_and_leave_no_copy(runs: R
     with pytest.raises(ConfigError, match=r"requires the argument tagret.* target, email"):
         runs.prepare(make_rows({"prompt": "ask N", "target": "word N"}), runs.online("misspelled"))
     assert runs.find("ask 1") == []
+
+
+def test_a_reward_that_names_a_nested_column_gets_all_of_it(runs: Runs) -> None:
+    rows = make_rows({"target": {"ask": "ask N", "check": "word N"}})
+    data = runs.prepare(rows, {**runs.online("named"), "data.columns": {"prompt": "target.ask"}})
+    assert json.loads(data.table.stored["row"][0].as_py())["mapped"]["target"]["check"].startswith("word")
+
+
+@pytest.mark.parametrize("system", ["", "Be brief."])
+def test_held_out_rows_keep_every_acceptable_answer(runs: Runs, system: str) -> None:
+    rows = make_rows({"system": system, "ask": "ask N", "answers": ["yes", "sure"]})
+    runs.prepare(rows, {"data.columns": {"prompt": "ask", "response": "answers.*"}})
+    held_out = open_dataset([SourceConfig(path=str(runs.output / "start" / HELD_OUT_FILE))], Use.EXAMPLES, "data")
+    row = next(held_out.read_rows()).row
+    assert row is not None
+    *earlier, _, answer = (message["content"] for message in row.fields["messages"])
+    assert (earlier, answer, row.other_answers) == ([system] if system else [], "yes", ("sure",))
+
+
+def test_null_stays_empty_in_held_out_prompts(runs: Runs) -> None:
+    rows = make_rows({"system": "NULL", "instruction": "ask N", "input": "NULL", "target": "word N"})
+    pd.DataFrame(rows).to_csv(runs.folder / "rows.csv", index=False)
+    runs.prepare(str(runs.folder / "rows.csv"), runs.online("named"))
+    held_out = (runs.output / "start" / HELD_OUT_FILE).read_text()
+    assert "ask" in held_out
+    assert "NULL" not in held_out

@@ -21,6 +21,7 @@ from raylm.data.dataset import Use, open_dataset
 from raylm.data.files.unclear_cells import convert_to_json
 from raylm.data.prompts import PromptParser
 from raylm.errors import DataError
+from raylm.evaluation.questions.jobs import read_dataset_jobs
 from raylm.runs.changes import MAY_CHANGE, list_setting_changes, normalize_settings
 from raylm.runs.settings import keep_choices, parse_settings
 from raylm.stored.reader import upgrade
@@ -189,3 +190,11 @@ def test_printed_values_become_their_json(seed: int) -> None:
 
     for value in (make_value(3) for _ in range(50)):
         assert convert_to_json(repr(value)) == json.dumps(value, ensure_ascii=False)
+
+
+def test_an_evaluation_with_rewards_does_not_score_answers_against_python_literals(tmp_path: Path) -> None:
+    pd.DataFrame({"question": ["Is it urgent?"], "answer": [{"urgent": False}]}).to_csv(tmp_path / "a.csv", index=False)
+    settings = ["model=m", f"data={tmp_path}/a.csv", "rewards=rewards.py:score"]
+    assert read_dataset_jobs(load_config(EvaluateConfig, None, settings))  # a reward may parse them itself
+    with pytest.raises(DataError, match="python_literals=json"):
+        read_dataset_jobs(load_config(EvaluateConfig, None, [*settings, "metrics=exact_match"]))
