@@ -11,6 +11,8 @@ from functools import cached_property
 from itertools import chain, islice
 from typing import Any, NamedTuple
 
+from pydantic import JsonValue
+
 from raylm.config.data import DataConfig
 from raylm.data.detection.columns import FORMAT_KEYS
 from raylm.data.detection.resolve import NUM_FIRST_ROWS, SourceFile
@@ -31,7 +33,7 @@ from raylm.utils.keys import compute_key
 
 _DECODER = json.JSONDecoder(parse_float=SpelledFloat)
 """Reads a row so that writing it again changes no cell."""
-_STAND_IN = {"omitted": True}
+_STAND_IN: JsonValue = {"omitted": True}
 """Counts as a value, so that its column is still reported as unused, but never as content."""
 
 

@@ -36,9 +36,10 @@ def check_skipped_files(folder: Listing, layout: FolderLayout) -> None:
 
 def check_test_files(folder: Listing, names: Sequence[str]) -> None:
     """Raises DataError if some of the tables to train on are named like test or validation files."""
-    clear = find_clear_splits(names)
     tables = [name for name in names if get_suffix(name) not in TEXT_SUFFIXES]  # documents are named after topics
-    strays = [name for name in tables if guess_split(name) != "train" and clear.get(name) != "train"]
+    spaced = {name: re.sub("(?<=[a-z])(?=[A-Z])", "_", name) for name in names}  # `TestData` beside `TrainData`
+    clear = find_clear_splits(list(spaced.values()))
+    strays = [name for name in tables if clear.get(spaced[name], guess_split(name)) != "train"]
     if 0 < len(strays) < len(names):
         kept = [name for name in names if name not in strays]
         problem = f"would be trained together with {join_names(strays)}, which is named like a held-out split."

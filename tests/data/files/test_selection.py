@@ -322,3 +322,13 @@ def test_a_snapshot_in_the_hub_cache_links_to_blobs(tmp_path: Path) -> None:
     (tmp_path / "0a1b").write_bytes(encode(".parquet", "ab"))
     (tmp_path / "train.parquet").symlink_to("0a1b")
     assert read_letters(str(tmp_path)) == "ab"
+
+
+def test_a_test_file_in_camel_case_is_not_trained_beside_its_train_file(tmp_path: Path) -> None:
+    sources = [SourceConfig(path=str(tmp_path))]
+    for name in ("TrainData.jsonl", "UnitTest.jsonl"):
+        (tmp_path / name).write_text('{"text": "a"}\n')
+    assert len(list_files(sources)) == 2
+    (tmp_path / "TestData.jsonl").write_text('{"text": "b"}\n')
+    with pytest.raises(DataError, match=r"would be trained together with TestData\.jsonl, which"):
+        list_files(sources)
