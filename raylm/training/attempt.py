@@ -233,10 +233,9 @@ def _check_unchanged(run: OpenRun, attempt: Attempt, data: PreparedData) -> None
         point.check(run.dir, attempt.settings, compared.fingerprint)
     except CheckpointError as error:
         change = reread or describe_changed_piece(earlier_run, data.dataset)
-        advice = suggest_earlier_release(earlier, attempt) if ROWS_KEY in error.problem else ""
-        raise CheckpointError(
-            error.where, f"{error.problem} {change}".strip(), f"{error.remedy} {advice}".strip()
-        ) from None
+        has_other_rows = earlier.fingerprint.get(ROWS_KEY) != compared.fingerprint[ROWS_KEY]
+        remedy = f"{error.remedy} {suggest_earlier_release(earlier, attempt) if has_other_rows else ''}"
+        raise CheckpointError(error.where, f"{error.problem} {change}".strip(), remedy.strip()) from None
 
 
 def _is_retokenized(earlier: Attempt, attempt: Attempt, data: PreparedData) -> bool:

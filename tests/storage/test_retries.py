@@ -94,8 +94,8 @@ def test_work_ends_as_it_would_undisturbed(
     work: Callable[[Path, Path, str], object], bucket: Any, tiny_model_dir: Path, tmp_path: Path
 ) -> None:
     upload(tiny_model_dir, "s3://data/base")
-    for name in ("a.jsonl", "a.jsonl.gz", "a.csv", "a.parquet"):
-        put(bucket, f"in/{name}", FORMATS[name][0])
+    for number, name in enumerate(("a.jsonl", "a.jsonl.gz", "a.csv", "a.parquet")):
+        put(bucket, f"in/{number}{name}", FORMATS[name][0])
     expected = work(tiny_model_dir, tmp_path, "s3://data/undisturbed")
     for number, (name, fault) in enumerate(FAULTS.items()):
         folder = tmp_path / str(number)
