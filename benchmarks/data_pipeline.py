@@ -240,7 +240,7 @@ def open_run(piece: CachedPiece, num_copies: int, settings: Mapping[str, int]) -
     from raylm.training.data.datasets import prepare_data
     from raylm.training.data.feeder import run_feeder
     from raylm.training.resolve import resolve
-    from tests.support.auto import choose_cpu_layout
+    from tests.support.auto import choose_for_cpus
 
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=piece.file.parent)))
@@ -258,7 +258,7 @@ def open_run(piece: CachedPiece, num_copies: int, settings: Mapping[str, int]) -
         resolved = resolve(load_config(TrainConfig, sections, settings))
         run = stack.enter_context(attempt.open_run(resolved))
         prepared = prepare_data(resolved, run.dir.start, folder)
-        job = attempt.begin_attempt(run, prepared, choose_cpu_layout(run.config, prepared.table), Resources())
+        job = attempt.begin_attempt(run, prepared, choose_for_cpus(run, prepared), Resources())
         order = prepared.order
         fetch = stack.enter_context(run_feeder(job, prepared, lambda event: None)) if prepared.needs_feeder else None
         first_window = ray.put((prepared.table, order))

@@ -145,6 +145,13 @@ class KernelError(ModelError):
     """A training run's fast code path fails a startup check. The driver adds plainer settings."""
 
 
+class UnfitPrecisionError(ModelError):
+    """The workers found that `precision=auto`'s choice spoils the model, before their first step."""
+
+    unfit: tuple[str, ...] = ()
+    """All the precisions that do."""
+
+
 class NotExportedError(ModelError):
     """A run has checkpoints, but no exported model."""
 

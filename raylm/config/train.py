@@ -5,6 +5,7 @@ from typing import Any, Self
 from pydantic import model_validator
 
 from raylm.config.base import BaseConfig, OptionalSection, ValueT
+from raylm.config.conflicts import find_conflict
 from raylm.config.data import AUTO_SEQ_LEN, DataConfig
 from raylm.config.evaluation import PeriodicEvaluationConfig
 from raylm.config.metrics import MetricsConfig
@@ -130,15 +131,6 @@ class TrainConfig(BaseConfig):
                 "weights. Set method=full or lisa, or remove training.freeze. With LoRA, choose the layers "
                 "to train, as in lora.target_modules=[layers.10,layers.11]"
             )
-        if self.method.rotates_blocks and training.ema_decay:
-            raise ValueError(f"training.ema_decay can't be combined with method={method}. Set ema_decay=null")
-        if self.method.quantized and training.compile is True:
-            raise ValueError(f"training.compile can't be combined with method={method}. Set compile=false")
-        if self.method.quantized and self.rollout:
-            raise ValueError(
-                f"method={method} can't be combined with rollout, whose engines generate with the original "
-                "weights. Set method=lora"
-            )
         if not self.method.trains_blocks and self.objective.name == "reward":
             raise ValueError(
                 f"method={method} can't be combined with objective=reward, which trains a score head. Set method=lora"
@@ -148,40 +140,18 @@ class TrainConfig(BaseConfig):
     @model_validator(mode="after")
     def check_expert_adapters(self) -> Self:
         lora = self.lora
-        if lora.expert_rank and lora.dropout:
-            raise ValueError(
-                "lora.expert_rank can't be combined with lora.dropout, a limitation of PEFT. Set lora.dropout=0"
-            )
-        if lora.expert_rank and lora.use_dora:
-            raise ValueError(
-                "lora.expert_rank can't be combined with lora.use_dora, a limitation of PEFT. Set lora.use_dora=false"
-            )
         if lora.expert_alpha and not (lora.expert_rank or lora.adapter):
             raise ValueError("lora.expert_alpha has no effect without adapters on experts. Set lora.expert_rank=auto")
         return self
 
     @model_validator(mode="after")
-    def check_deepspeed(self) -> Self:
-        if self.strategy != "deepspeed":
-            return self
-        remedy = "Set strategy=fsdp and deepspeed=null"
-        if self.method.quantized:
-            raise ValueError(f"method={self.training.method} can't be combined with strategy=deepspeed. {remedy}")
-        if self.training.ema_decay:
-            raise ValueError(f"training.ema_decay can't be combined with strategy=deepspeed. {remedy}")
-        if self.training.compile is True:
-            raise ValueError(f"training.compile can't be combined with strategy=deepspeed. {remedy}")
-        if self.training.precision == "fp16":
-            raise ValueError(
-                "precision=fp16 can't be combined with strategy=deepspeed. Set "
-                "precision=bf16 or fp32, which also overrides fp16 in a DeepSpeed file"
-            )
+    def check_conflicts(self) -> Self:
+        if conflict := find_conflict(self):
+            raise ValueError(str(conflict))
         return self
 
     @model_validator(mode="after")
     def check_workers(self) -> Self:
-        if self.training.precision == "fp16" and self.cluster.use_gpu is False:
-            raise ValueError("precision=fp16 can't be combined with use_gpu=false. Set precision=fp32")
         if self.training.strategy == "single" and self.cluster.max_workers > 1:
             raise ValueError(
                 f"strategy=single can't be combined with num_workers={self.cluster.max_workers}. Set "
@@ -207,14 +177,6 @@ class TrainConfig(BaseConfig):
             raise ValueError(f"{setting} needs objective=sft. Set sequence_parallel_size=1")
         if self.model.attention != "segments":
             raise ValueError(f"{setting} needs attention=segments. Add that setting")
-        if self.training.compile is True:
-            raise ValueError(f"{setting} can't be combined with training.compile. Set compile=false")
-        if self.loss.neftune_alpha:
-            raise ValueError(f"{setting} can't be combined with loss.neftune_alpha. Set loss.neftune_alpha=0")
-        if self.loss.router_aux_loss_coef:
-            raise ValueError(
-                f"loss.router_aux_loss_coef can't be combined with {setting}. Set loss.router_aux_loss_coef=0"
-            )
         return self
 
     @model_validator(mode="after")
@@ -241,12 +203,6 @@ class TrainConfig(BaseConfig):
     def check_objective(self) -> Self:
         objective = self.objective
         name = objective.name
-        if objective.function and self.loss.label_smoothing:
-            raise ValueError(
-                "objective.function can't be combined with loss.label_smoothing. Set loss.label_smoothing=0"
-            )
-        if objective.function and self.optimizer.name == "sophia":
-            raise ValueError("objective.function can't be combined with optimizer=sophia. Set optimizer=adamw")
         if objective.spec.row_kind != SUPERVISED and (self.loss != LossConfig() or self.data.loss_on == "all"):
             raise ValueError(f"the loss section and loss_on=all are for objective=sft, not {name}. Remove them")
         if objective.spec.row_kind in (PAIRS, LABELED) and self.data.truncation == "keep_end":

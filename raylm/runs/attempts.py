@@ -1,4 +1,4 @@
-"""Records a run's attempts. Each start or resume appends its settings and inputs to attempts.jsonl.
+"""Records a run's attempts. Each start, resume or restart appends its settings and inputs to attempts.jsonl.
 
 config.yaml holds only the latest settings, but a resumed run can change its learning rate, length or reward function.
 Trained rows therefore refer to their attempt by number, and each checkpoint stores the attempts that led to it, at
@@ -21,6 +21,7 @@ from raylm.models.resolved import Ancestor
 from raylm.runs.changes import MAY_CHANGE, SAME_STEPS, list_setting_changes, matches, normalize_settings
 from raylm.runs.metrics import append_line, read_jsonl
 from raylm.runs.settings import keep_choices, parse_settings
+from raylm.storage.files import write_atomically
 from raylm.storage.paths import AnyPath
 from raylm.storage.urls import hide_secrets
 from raylm.stored.changes import FORMAT
@@ -46,7 +47,7 @@ class DatasetRecord:
 
 @dataclass(frozen=True, slots=True)
 class Attempt:
-    """One start of a run, by `raylm train` or a sweep. It contains no secrets."""
+    """One start of a run's workers, by `raylm train`, a sweep or a restart. It contains no secrets."""
 
     number: int
     """Position in attempts.jsonl, from 0."""
@@ -55,11 +56,13 @@ class Attempt:
     num_steps: int
     """The run's total steps, as planned by this attempt. With streamed data, it's an estimate."""
     settings: Mapping[str, Any]
-    """Every value that it used, defaults and choices included. Outside runs/, use `load_config`."""
+    """The values that its workers got, defaults and choices included. Outside runs/, use `load_config`."""
     fingerprint: Mapping[str, str]
     """Setting that names an input -> digest of its content (training/resume/fingerprint.py)."""
     given: Mapping[str, Any] = field(default_factory=dict)
     """The settings that weren't left at their defaults, by dotted key."""
+    measured: Mapping[str, str] = field(default_factory=dict)
+    """What the workers chose for their devices, such as `training.precision`. Empty until they've loaded the model."""
     code: Mapping[str, str] = field(default_factory=dict)
     """Setting that names user code, such as `rollout.rewards` -> the code's digest."""
     commits: Mapping[str, str] = field(default_factory=dict)
@@ -138,6 +141,14 @@ def read_attempts(run_dir: AnyPath) -> list[Attempt]:
 def append_attempt(run_dir: Path, attempt: Attempt) -> None:
     """Appends a line to attempts.jsonl."""
     append_line(run_dir / ATTEMPTS_FILE, json.dumps(asdict(attempt)))
+
+
+def record_measured(run_dir: Path, measured: Mapping[str, str]) -> None:
+    """Sets the latest attempt's `measured`."""
+    lines = read_jsonl(run_dir / ATTEMPTS_FILE)
+    for line in lines[-1:]:
+        line["measured"] = measured
+        write_atomically(run_dir / ATTEMPTS_FILE, "".join(f"{json.dumps(line)}\n" for line in lines))
 
 
 def find_first_comparable_step(attempts: Sequence[Attempt]) -> int:

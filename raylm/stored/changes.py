@@ -103,5 +103,7 @@ CHANGES: list[Change] = [
     Added("job", "request.validation_layout.hidden_rows", was=None),
     Added("job", "request.validation_layout.null_cells", was=None),
     Added("job", "request.validation_layout.python_literals", was=None),
+    Converted("attempt", "settings", conversions.settle_choices),
+    Added("attempt", "measured", was={}),
 ]
 """An entry's `kind` is the name of a `Stored` type, or `settings` for training settings wherever they're stored."""

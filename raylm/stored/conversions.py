@@ -110,6 +110,22 @@ def complete_settings(attempt: Tree) -> None:
         schedule["warmup_ratio"] = 0.05
 
 
+def settle_choices(attempt: Tree) -> None:
+    """Up to format 16, an attempt kept `auto` for some choices that followed from its other settings."""
+    if "measured" in attempt:
+        return
+    training = attempt["settings"]["training"]
+    cluster = attempt["settings"]["cluster"]
+    if cluster["num_workers"] == "auto":
+        cluster["num_workers"] = 1
+        if training["gradient_checkpointing"] == "auto":  # a GPU run's plan would have named its workers
+            training["gradient_checkpointing"] = False
+    if training["strategy"] == "auto":
+        training["strategy"] = "single" if cluster["num_workers"] in (1, [1, 1]) else "ddp"
+    if training["compile"] == "auto":
+        training["compile"] = False
+
+
 def group_run_verdicts(evaluation: Tree) -> None:
     """Up to format 15, a run had the verdicts of all its evaluations, but only the latest answers and report.
 

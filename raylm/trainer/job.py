@@ -5,7 +5,6 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from raylm.config.shared import NumWorkers
 from raylm.config.train import TrainConfig
 from raylm.runs.attempts import Attempt
 from raylm.runs.checkpoints.layout import CheckpointMeta, read_meta
@@ -57,38 +56,6 @@ class Resources:
 
 
 @dataclass(frozen=True, slots=True)
-class Layout:
-    """How a run is spread over its machines. This changes results only by rounding, so each attempt chooses again.
-
-    Attributes:
-        engine_gpu_share: See Resources.
-        lighter_checkpointing: What `gradient_checkpointing=auto` means if the GPUs have room to store some blocks'
-            activations, such as False or 2. None leaves the setting alone.
-        compiles: Whether `compile=auto` means `true`. Otherwise, it stays `auto`, which workers don't compile.
-    """
-
-    num_workers: NumWorkers
-    strategy: str
-    micro_batch_tokens: int
-    engine_gpu_share: float = 1.0
-    lighter_checkpointing: bool | int | None = None
-    compiles: bool = False
-
-    def apply(self, config: TrainConfig) -> TrainConfig:
-        """Returns the configuration with this layout."""
-        changes = {
-            "cluster.num_workers": self.num_workers,
-            "training.strategy": self.strategy,
-            "training.micro_batch_tokens": self.micro_batch_tokens,
-        }
-        if self.lighter_checkpointing is not None:
-            changes["training.gradient_checkpointing"] = self.lighter_checkpointing
-        if self.compiles:
-            changes["training.compile"] = True
-        return config.replace(changes)
-
-
-@dataclass(frozen=True, slots=True)
 class WorkerJob:
     """Describes an attempt of a run. All workers get the same job."""
 
@@ -105,11 +72,11 @@ class WorkerJob:
     reference_caches: "tuple[Cache, ...]" = ()
     """Caches of reference log-probabilities."""
     attempts: tuple[Attempt, ...] = ()
-    """The attempts that produced `start_from`, followed by this attempt."""
+    """The attempts that led to this one, followed by this attempt."""
     is_trial: bool = False
     """Whether the run is a sweep's trial (callbacks/trial.py)."""
     unfit_precisions: tuple[str, ...] | None = None
-    """What earlier workers of this attempt returned in their `WorkerResult`."""
+    """What the previous attempt's workers returned in their `WorkerResult`."""
 
     @property
     def attempt_number(self) -> int:

@@ -16,7 +16,6 @@ from raylm.config.train import TrainConfig
 from raylm.data.batching.batch import PackedBatch
 from raylm.errors import LateDataError, UnscoredError
 from raylm.models.attention.switch import get_attention
-from raylm.models.gradient_checkpointing import resolve_checkpointing
 from raylm.models.nf4 import count_original_elements
 from raylm.models.sizes import list_head_dims
 from raylm.models.structure import find_tied_names
@@ -55,7 +54,7 @@ from raylm.trainer.precision import UnfitPrecision, check_precision, find_unfit_
 from raylm.trainer.probe_key import make_probe_key
 from raylm.trainer.strategies.base import Strategy
 from raylm.trainer.strategies.build import build_strategy
-from raylm.trainer.supervisor import HostFound
+from raylm.trainer.supervisor import HostFound, Measured
 from raylm.utils.device import avoid_fragmentation
 from raylm.utils.display import details
 from raylm.utils.dtypes import has_native_bf16
@@ -97,8 +96,6 @@ def train_worker(
     precision = choose_training_precision(
         config, on_gpu=device.type == "cuda", has_bf16=has_native_bf16(device), unfit=unfit, kept=start.auto_precision
     )
-    config = resolve_checkpointing(config, device)
-    job = replace(job, config=config)
     log_overview(job, device, precision, launcher, rank=rank, world_size=world_size)
     fetch_models(config, device, world_size)
 
@@ -121,6 +118,9 @@ def train_worker(
         strategy = load_checked(use, device, precision, place_model, probe_key=probe_key)
     except UnfitPrecision as found:
         return WorkerResult(0, None, unfit_precisions=found.unfit)
+    if rank == 0:
+        attention = get_attention(strategy.module.model).removeprefix("raylm_")
+        channel.send(Measured({"training.precision": precision, "model.attention": attention}))
     strategy.module.packs_sequences = strategy.is_true_on_all_ranks(strategy.module.packs_sequences)
     strategy.module.shares_prefixes = strategy.is_true_on_all_ranks(strategy.module.shares_prefixes)
     group_size = config.training.sequence_parallel_size

@@ -1,7 +1,7 @@
 """Checks whether a run's precision suits the model (models/rounding.py).
 
 A model can only be measured once it's placed, and it's placed for one precision. So workers start in the fastest one.
-If that proves unfit, they return, and the driver plans and starts them again (training/run.py).
+If that proves unfit, they return, and the driver plans and starts them again (training/restarts.py).
 """
 
 import logging

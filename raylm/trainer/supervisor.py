@@ -35,6 +35,13 @@ class HostFound:
 
 
 @dataclass(frozen=True, slots=True)
+class Measured:
+    """See `Attempt.measured`."""
+
+    settings: Mapping[str, str]
+
+
+@dataclass(frozen=True, slots=True)
 class FirstStepDone:
     """From here on, a crash restarts the workers instead of ending the run."""
 
@@ -57,7 +64,7 @@ class RankStatus:
     pid: int
 
 
-RankEvent = Event | StepMetrics | RowLosses | HostFound | FirstStepDone | CheckpointSaved | RankStatus
+RankEvent = Event | StepMetrics | RowLosses | HostFound | Measured | FirstStepDone | CheckpointSaved | RankStatus
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,4 +1,4 @@
-"""Begins an attempt: one start of a run, whether it's new or resumed.
+"""Begins an attempt: one start of a run's workers, whether it's new, resumed or restarted with other choices.
 
 The settings are compared with the earlier attempt before the data is read, and the data afterward. Only then does the
 run directory change, so a refused attempt changes nothing.
@@ -31,6 +31,7 @@ from raylm.runs.attempts import (
     read_attempts,
 )
 from raylm.runs.changes import SAME_STEPS
+from raylm.runs.checkpoints.layout import find_newest_checkpoint, read_meta
 from raylm.runs.control import NO_IMPROVEMENT, REQUESTED, TIME_LIMIT
 from raylm.runs.events import Phase, PhaseStart, append_event
 from raylm.runs.ownership import claim
@@ -41,7 +42,8 @@ from raylm.runs.trackers.uploader import has_unsent_metrics
 from raylm.storage.locks import work_folder
 from raylm.storage.retries import check_before_writes
 from raylm.storage.urls import hide_secrets
-from raylm.trainer.job import Layout, Resources, WorkerJob
+from raylm.trainer.job import Resources, WorkerJob
+from raylm.training.choices import Choices
 from raylm.training.data.datasets import (
     OVERLAP_KEY,
     ROWS_KEY,
@@ -134,21 +136,19 @@ def is_finished(run: OpenRun, data: PreparedData, objects: Sequence[DataObject])
     return is_complete and not has_unsent_metrics(config, run.dir.path)
 
 
-def begin_attempt(run: OpenRun, data: PreparedData, layout: Layout, resources: Resources) -> WorkerJob:
-    """Merges the chosen steps and layout into the workers' job, and records a new attempt in the run directory.
+def begin_attempt(run: OpenRun, data: PreparedData, choices: Choices, resources: Resources) -> WorkerJob:
+    """Returns the workers' job, and records a new attempt in the run directory.
 
     The attempt stores what `auto` chose. config.yaml keeps `auto`, so it still works with other settings.
 
     Raises:
         CheckpointError: The data doesn't match the attempt that it continues.
     """
-    config = run.resolved.fit_rate_to_batch(layout.apply(data.steps.apply(run.config)))
+    config = choices.apply(run.config)
     if isinstance(data.held_out, HeldOutRows) and not run.resume_point.earlier:  # later attempts keep this ratio
         config = config.replace({"data.eval_ratio": data.held_out.ratio})
-    resources = replace(resources, engine_gpu_share=layout.engine_gpu_share)
-    if not config.cluster.is_elastic:
-        resources = replace(resources, num_workers=config.cluster.max_workers)
-    _log_choices(run.resolved.requested, config, data)
+    resources = choices.size_resources(resources)
+    _log_choices(run.resolved.requested, config, data, on_gpu=resources.use_gpu)
     attempt = _describe_attempt(run, config, data)
     _check_unchanged(run, attempt, data)
     if run.dir.uri:  # another job may have been training there all along
@@ -176,6 +176,29 @@ def begin_attempt(run: OpenRun, data: PreparedData, layout: Layout, resources: R
     data.write_summary(run.dir, data.report)
     append_event(run.dir.path, PhaseStart(Phase.STARTING_WORKERS))
     return job
+
+
+def restart_attempt(job: WorkerJob, choices: Choices) -> WorkerJob:
+    """Records a new attempt that continues a failed one with other choices, and returns its job."""
+    run = job.run_dir
+    config = choices.apply(job.config)
+    own_checkpoint = find_newest_checkpoint(run.checkpoints)
+    failed = read_attempts(run.path)[-1]
+    attempt = replace(
+        failed, number=failed.number + 1, settings=dump_used_settings(config), measured={}, time=time.time()
+    )
+    if own_checkpoint:
+        attempt = replace(attempt, first_step=read_meta(own_checkpoint).step, origin=None)
+    run.failure.unlink(missing_ok=True)
+    append_attempt(run.path, attempt)
+    return replace(
+        job,
+        config=config,
+        start_from=own_checkpoint or job.start_from,
+        resources=choices.size_resources(job.resources),
+        attempts=(*job.attempts, replace(attempt, files=())),
+        unfit_precisions=choices.unfit_precisions,
+    )
 
 
 def link_parents(resolved: ResolvedRun, job: WorkerJob) -> WorkerJob:
@@ -325,10 +348,10 @@ def _make_job(
     )
 
 
-def _log_choices(requested: TrainConfig, config: TrainConfig, data: PreparedData) -> None:
+def _log_choices(requested: TrainConfig, config: TrainConfig, data: PreparedData, *, on_gpu: bool) -> None:
     from raylm.training.data.idle_workers import warn_about_idle_workers
 
-    if choice := describe_choice(requested, config):
+    if choice := describe_choice(requested, config, on_gpu=on_gpu):
         logger.info("%s", format_labeled([("auto", choice)]))
     logger.info("%s", format_labeled([("steps", describe_steps(data.order))]))
     warn_about_run_length(config, data.order.num_steps)

@@ -114,11 +114,15 @@ class ResolvedRun:
         remedy = f"To keep them whole, {longer}. {shorter} To skip them, set max_seq_len={limit}."
         report.check_long_rows(where, limit, remedy, is_partial=is_partial)
 
-    def fit_rate_to_batch(self, config: TrainConfig) -> TrainConfig:
-        """Returns this run's `config`, whose batch size has been chosen, with its final learning rate."""
-        if not self.has_auto_rate:
-            return config
-        return resolve_learning_rate(config.replace({"optimizer.learning_rate": "auto"}))
+    def choose_rate(self, batch_size: int) -> float:
+        """Returns the run's learning rate, now that its batch size is known."""
+        config = self.config
+        if self.has_auto_rate:
+            config = resolve_learning_rate(
+                config.replace({"optimizer.learning_rate": "auto", "training.global_batch_size": batch_size})
+            )
+        assert config.optimizer.learning_rate != "auto"
+        return config.optimizer.learning_rate
 
     def open_train(self, prompts: PromptOptions | None = None) -> FileDataset:
         """Returns `data.train` with its pinned files. With `prompts`, its rows are read as prompts."""

@@ -2,10 +2,9 @@
 
 import logging
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
-from functools import partial
 
 from raylm.cluster.launchers import check_launcher
 from raylm.cluster.waiting import hold_gpu_node
@@ -13,6 +12,7 @@ from raylm.config.train import TrainConfig
 from raylm.console.progress import watch_run
 from raylm.console.worker_log import record_driver_warnings
 from raylm.data.snapshots.objects import LoadedConfig
+from raylm.errors import UnfitPrecisionError
 from raylm.runs.control import stop_on_signals
 from raylm.runs.events import Activity, Phase, PhaseStart, append_event
 from raylm.runs.kept_rows import keep_rows
@@ -24,25 +24,25 @@ from raylm.runs.trackers.uploader import send_metrics
 from raylm.storage.urls import hide_secrets
 from raylm.trainer.channel import Channel, open_channel
 from raylm.trainer.data import WorkerData
-from raylm.trainer.job import Layout, Resources, WorkerJob, WorkerResult
+from raylm.trainer.job import Resources, WorkerJob, WorkerResult
 from raylm.trainer.supervisor import Supervisor
-from raylm.training.attempt import OpenRun, begin_attempt, is_finished, link_parents, open_run
+from raylm.training.attempt import OpenRun, begin_attempt, is_finished, link_parents, open_run, restart_attempt
 from raylm.training.checks.cluster import check_cluster
+from raylm.training.choices import Choices
 from raylm.training.data.datasets import PreparedData, prepare_data
 from raylm.training.data.feeder import feed_workers
 from raylm.training.data.steps import note_small_dataset
 from raylm.training.launch import ray_train
-from raylm.training.launch.compile_fallback import CompileFallback
 from raylm.training.launch.export_task import export_trained_model
 from raylm.training.launch.in_process import fits_in_process, train_in_process
 from raylm.training.launch.nodes import find_resources, make_worker_demand
-from raylm.training.launch.out_of_memory import find_fallback, train_with_fallback
 from raylm.training.launch.startup import start_ray_and_import
 from raylm.training.planning.hardware import Machines, find_machines
 from raylm.training.preflight import check_destination, check_run
 from raylm.training.resolve import ResolvedRun, resolve, resolve_with_tokenizer
+from raylm.training.restarts import Failure, find_restart
 from raylm.training.result import TrainResult, report_finished_run, report_run
-from raylm.training.resume.point import locate_checkpoint, name_output_in_advice
+from raylm.training.resume.point import name_output_in_advice
 from raylm.training.snapshots import snapshot_into_run
 from raylm.training.supervisor import RunSupervisor, open_supervisor
 from raylm.utils.activity import listen_to_activity
@@ -80,8 +80,8 @@ def run_training(loaded: LoadedConfig[TrainConfig], *, owns_process: bool = Fals
 
             with _hold_checked_node(run, resources) as resources:
                 machines = find_machines(run.config, resources)
-                layout = plan_run(run, data, machines)
-            job = begin_attempt(run, data, layout, resources)  # the first change to an earlier run
+                choices = decide_run(run, data, machines)
+            job = begin_attempt(run, data, choices, resources)  # the first change to an earlier run
             job = link_parents(run.resolved, job)
             if not job.start_from:
                 note_small_dataset(job.config, round(sum(data.table.count_examples()) * data.scale))
@@ -93,7 +93,7 @@ def run_training(loaded: LoadedConfig[TrainConfig], *, owns_process: bool = Fals
                         stop_on_signals(run.dir.path) as interruption,
                         open_supervisor(RunSupervisor, run.dir, is_actor=is_actor) as supervisor,
                     ):
-                        result = launch(run, job, data, machines, supervisor, in_process=in_process)
+                        result = launch(run, job, choices, data, machines, supervisor, in_process=in_process)
                     set_status("stopped" if result.stopped else "finished")
                     exported = export_trained_model(job, result)
                     append_event(run.dir.path, PhaseStart(Phase.SENDING_METRICS))
@@ -103,12 +103,14 @@ def run_training(loaded: LoadedConfig[TrainConfig], *, owns_process: bool = Fals
                 return replace(finished, signal=interruption.signal)
 
 
-def plan_run(run: OpenRun, data: PreparedData, machines: Machines) -> Layout:
-    """Chooses the layout of a run or trial. One that resumes keeps its precision."""
-    from raylm.training.planning.layout import keep_precision, plan_layout  # imports PyTorch
+def decide_run(run: OpenRun, data: PreparedData, machines: Machines) -> Choices:
+    """Returns the choices for a run or trial, once it's clear that they fit on the machines."""
+    from raylm.training.planning.decide import decide  # imports PyTorch
+    from raylm.training.planning.layout import check_decision
 
-    planned = keep_precision(run.config, machines, locate_checkpoint(run.config, run.dir))
-    return plan_layout(planned, data, machines, run.dir, resumes=bool(run.resume_point.step))
+    decision = decide(run.resolved, data.steps, data.workload, machines)
+    check_decision(decision.asked, decision.estimate, data, run.dir, resumes=bool(run.resume_point.step))
+    return decision.choices
 
 
 def has_other_processes(job: WorkerJob, data: PreparedData, *, in_process: bool) -> bool:
@@ -117,35 +119,56 @@ def has_other_processes(job: WorkerJob, data: PreparedData, *, in_process: bool)
 
 
 def launch(
-    run: OpenRun, job: WorkerJob, data: PreparedData, machines: Machines, supervisor: Supervisor, *, in_process: bool
+    run: OpenRun,
+    job: WorkerJob,
+    choices: Choices,
+    data: PreparedData,
+    machines: Machines,
+    supervisor: Supervisor,
+    *,
+    in_process: bool,
 ) -> WorkerResult:
-    """Runs `train_worker` (trainer/main.py) on Ray Train or in this process, and waits until it ends. If the
-    workers find that `auto`'s precision spoils the model, plans and starts them once more."""
-    from raylm.training.planning.layout import advise_when_out_of_memory, keep_precision, plan_wider_precision
+    """Runs attempts until one ends the run. Each failure in restarts.py leads to another, with changed choices."""
+    from raylm.training.planning.decide import assume_precision
+    from raylm.training.planning.layout import advise_when_out_of_memory
     from raylm.training.planning.plain_settings import advise_before_first_step
-
-    start_workers = train_in_process if in_process else _train_on_ray
-
-    def start(config: TrainConfig, job: WorkerJob) -> WorkerResult:
-        fallback = find_fallback(config, job)
-        # A feeder streams the windows in a fixed order, which `datasets=` wouldn't keep.
-        with (
-            open_channel(supervisor, timeout_s=job.config.cluster.stuck_timeout_s) as channel,
-            advise_when_out_of_memory(config, fallback or job, data.workload, machines),
-            feed_workers(job, data, channel.send) as worker_data,
-            advise_before_first_step(run, job, data.workload, machines),
-        ):
-            train: Callable[[WorkerJob], WorkerResult] = partial(start_workers, data=worker_data, channel=channel)
-            if config.training.compile == "auto" and job.config.training.compile is True:
-                train = CompileFallback(train, channel.send)
-            return train_with_fallback(train, job, fallback, channel.send) if fallback else train(job)
+    from raylm.utils.device import release_freed_memory
 
     with keep_rows(run.dir, data.dataset):
-        result = start(keep_precision(run.config, machines, job.start_from), job)
-    if not result.unfit_precisions:
-        return result
-    job = replace(job, unfit_precisions=result.unfit_precisions)
-    return start(*plan_wider_precision(run.config, job, data, machines))
+        while True:
+            try:
+                return _run_attempt(job, data, supervisor, in_process=in_process)
+            except Exception as error:
+                restart = find_restart(Failure(error, choices, run, data, machines))
+                if restart is None:
+                    asked = assume_precision(run.config, machines, choices.precision)
+                    with (
+                        advise_when_out_of_memory(asked, job, data.workload, machines),
+                        advise_before_first_step(run, job, data.workload, machines),
+                    ):
+                        raise
+            release_freed_memory()  # in this process, the error has held on to the model until now
+            append_event(run.dir.path, PhaseStart(Phase.RESTARTING_WORKERS))
+            append_event(run.dir.path, restart.message)
+            choices = restart.choices
+            job = restart_attempt(job, choices)
+
+
+def _run_attempt(job: WorkerJob, data: PreparedData, supervisor: Supervisor, *, in_process: bool) -> WorkerResult:
+    """Runs `train_worker` (trainer/main.py) on Ray Train or in this process, and waits until it ends."""
+    start_workers = train_in_process if in_process else _train_on_ray
+    # A feeder streams the windows in a fixed order, which `datasets=` wouldn't keep.
+    with (
+        open_channel(supervisor, timeout_s=job.config.cluster.stuck_timeout_s) as channel,
+        feed_workers(job, data, channel.send) as worker_data,
+    ):
+        result = start_workers(job, worker_data, channel)
+    if result.unfit_precisions:
+        problem = f"{' and '.join(result.unfit_precisions)} would spoil this model."
+        error = UnfitPrecisionError(hide_secrets(job.config.model.path), problem)
+        error.unfit = result.unfit_precisions
+        raise error
+    return result
 
 
 def _train_on_ray(job: WorkerJob, data: WorkerData, channel: Channel) -> WorkerResult:

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, TypeVar, cast
 from raylm.cluster.connection import require_ray
 from raylm.cluster.node_calls import get_results, start_actor
 from raylm.errors import RunDirError
+from raylm.runs.attempts import record_measured
 from raylm.runs.control import STOP_FILE
 from raylm.runs.environment import write_host
 from raylm.runs.events import EVENTS_FILE, Event
@@ -31,6 +32,7 @@ from raylm.trainer.supervisor import (
     Decision,
     FirstStepDone,
     HostFound,
+    Measured,
     RankEvent,
     RankStatus,
     Request,
@@ -123,6 +125,8 @@ class RunSupervisor:
                 self._statuses[rank] = (event, time.monotonic())
             case HostFound(host):
                 write_host(run.path, host)
+            case Measured(settings):
+                record_measured(run.path, settings)
             case FirstStepDone():
                 run.stepped.touch()
             case CheckpointSaved(step):

@@ -36,7 +36,7 @@ from raylm.training.launch.failures import find_non_retryable_error, record_fail
 from raylm.training.launch.startup import import_model_code
 from raylm.training.planning.hardware import Machines
 from raylm.training.result import write_end_event
-from raylm.training.run import has_other_processes, launch, plan_run
+from raylm.training.run import decide_run, has_other_processes, launch
 from raylm.training.supervisor import open_supervisor
 from raylm.tuning.datasets import SweepData
 from raylm.tuning.resources import trains_in_actor
@@ -182,12 +182,13 @@ class RunningTrial:
         with ExitStack() as stack:
             run = stack.enter_context(open_run(resolved, wait_s=_LOCK_TIMEOUT_S))
             self._data = data.load(trial.settings, resolved, run.dir.start, run.scratch)
-            layout = plan_run(run, self._data, machines)
+            choices = decide_run(run, self._data, machines)
             # The sweep has already divided its GPUs, and given them to this actor if it expects no compiled graphs.
-            layout = replace(layout, engine_gpu_share=resources.engine_gpu_share, compiles=False)
+            compiles = config.training.compile is True
+            self._choices = replace(choices, engine_gpu_share=resources.engine_gpu_share, compile=compiles)
             configs.dir.check_ownership()  # or the trial would take its run back from a newer driver
             self._job = replace(
-                begin_attempt(run, self._data, layout, resources), is_trial=True, start_time=time.time()
+                begin_attempt(run, self._data, self._choices, resources), is_trial=True, start_time=time.time()
             )
             in_process = trains_in_actor(self._job.config)
             is_actor = has_other_processes(self._job, self._data, in_process=in_process)
@@ -198,7 +199,9 @@ class RunningTrial:
         with run_lock:
             run_lock.callback(self._supervisor.end)
             run_lock.enter_context(keep_history_stored(run.dir))
-            result = launch(run, self._job, self._data, machines, self._supervisor, in_process=in_process)
+            result = launch(
+                run, self._job, self._choices, self._data, machines, self._supervisor, in_process=in_process
+            )
             write_end_event(run.dir, result)
         return result
 

@@ -75,7 +75,7 @@ def count_reservations() -> int:
 def test_a_run_is_planned_for_nodes_like_the_first(
     settings: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def launch(run: Any, job: Any, data: Any, machines: Any, *_: Any, **__: Any) -> None:
+    def launch(run: Any, job: Any, choices: Any, data: Any, machines: Any, *_: Any, **__: Any) -> None:
         raise LaunchReachedError(job.config.shards_weights, machines.free_gpus, count_reservations())
 
     monkeypatch.setattr("raylm.training.run.launch", launch)

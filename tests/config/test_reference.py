@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from raylm.config.conflicts import CONFLICTS
 from raylm.config.load import load_config
 from raylm.config.reference import COMMAND_CONFIGS, explain_setting, iter_settings
 from raylm.config.train import TrainConfig
@@ -44,10 +45,20 @@ def reference() -> str:
             block += ["\n".join([HEADER, *own.values()])] if own else []
             block += map(wrap, sentences)
             printed.setdefault(make_anchor(title), (title, own))
+        if kind is TrainConfig:
+            blocks["conflicts"] = ["### Conflicts", list_conflicts()]
         if repeats:
             blocks[""].append(wrap(f"Shared sections: {', '.join(repeats)}."))
         lines += [paragraph for block in blocks.values() for paragraph in block]
     return "\n\n".join(lines) + "\n"
+
+
+def list_conflicts() -> str:
+    excluded: dict[str, list[str]] = {}
+    for conflict in CONFLICTS:
+        excluded.setdefault(str(conflict.first), []).append(f"`{conflict.second}`")
+    rows = [f"| `{feature}` | {', '.join(others)} |" for feature, others in excluded.items()]
+    return "\n".join(["| setting | can't be combined with |", "|---|---|", *rows])
 
 
 def make_anchor(title: str) -> str:

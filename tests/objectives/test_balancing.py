@@ -176,7 +176,7 @@ def test_models_without_softmax_routers_are_refused(model: Path, tiny_model_dir:
 @pytest.mark.parametrize(
     ("settings", "problem"),
     [
-        ([*SHARDED["sequence"], "num_workers=2"], r"can't be combined with sequence_parallel_size=2"),
+        ([*SHARDED["sequence"], "num_workers=2"], r"can't be combined with sequence_parallel_size"),
         (["objective.name=dpo"], "loss section .* not dpo"),
     ],
 )

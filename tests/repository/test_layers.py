@@ -69,9 +69,10 @@ TRAINING_STAGES = [
     ("checks",),
     ("resolve",),
     ("preflight", "snapshots", "data", "result"),
-    ("score_name",),
+    ("score_name", "choices"),
     ("attempt",),
     ("planning",),
+    ("restarts",),
     ("run", "exports"),
 ]
 EVALUATION_STAGES = [

@@ -12,6 +12,7 @@ from raylm.config.sweep import SweepConfig
 from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError
 from raylm.runs.run_dir import dump_stored_settings
+from raylm.training.data.datasets import make_prompt_options, tokenize_all
 from raylm.training.preflight import check_run
 from raylm.tuning.sweep_dir import SweepDir
 from raylm.tuning.trial_configs import TrialConfigs
@@ -47,6 +48,13 @@ def choose_lengths(config: TrainConfig) -> tuple[int, int]:
 def test_lengths_fit_the_context(context: int, settings: list[str], expected: tuple[int, int], tmp_path: Path) -> None:
     model = build_tiny_model(tmp_path / "model", max_position_embeddings=context)
     assert choose_lengths(load(model, *settings)) == expected
+
+
+def test_a_prompt_leaves_room_for_its_completion(tmp_path: Path) -> None:
+    model = build_tiny_model(tmp_path / "model", max_position_embeddings=1024)
+    resolved = check_run(load(model, "max_seq_len=128", "max_tokens=48", "max_bad_ratio=1", last_prompt="a" * 80))
+    table, report = tokenize_all(resolved.open_train(make_prompt_options(resolved)))
+    assert (len(table.lengths), dict(report.rejected_by_reason)) == (1, {"too_long": 1})
 
 
 def test_a_long_prompt_gets_room_and_a_resumed_run_keeps_its_lengths(tmp_path: Path) -> None:

@@ -20,7 +20,7 @@ from raylm.training.data.datasets import prepare_data
 from raylm.training.preflight import check_run
 from tests.data.formats.test_parse import ROWS
 from tests.data.support import chat, write_rows
-from tests.support.auto import choose_cpu_layout
+from tests.support.auto import choose_for_cpus
 from tests.trainer.support import make_config
 
 Start = Callable[..., FileDataset]
@@ -38,7 +38,7 @@ def start(tiny_model_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
         resolved = check_run(make_config(tiny_model_dir, Path("run"), "data.max_seq_len=256", *overrides))
         with open_run(resolved) as run:
             data = prepare_data(resolved, run.dir.start, run.scratch, run=run.dir)
-            begin_attempt(run, data, choose_cpu_layout(run.config, data.table), Resources())
+            begin_attempt(run, data, choose_for_cpus(run, data), Resources())
             with keep_history_stored(run.dir), keep_rows(run.dir, data.dataset):
                 return data.dataset.base
 

@@ -2,18 +2,21 @@
 
 from raylm.config.train import TrainConfig
 from raylm.data.tokenization.table import TokenTable
-from raylm.trainer.job import Layout
+from raylm.training.attempt import OpenRun
+from raylm.training.choices import Choices
+from raylm.training.data.datasets import PreparedData
 from raylm.training.data.steps import choose_steps
 from raylm.training.data.workload import choose_micro_batch_tokens
+from raylm.training.planning.hardware import Machines
+from raylm.training.run import decide_run
 
 
-def choose_cpu_layout(config: TrainConfig, table: TokenTable) -> Layout:
-    """Returns the layout of a run that has enough memory on CPUs."""
-    return Layout(
-        config.cluster.num_workers, config.training.strategy, choose_micro_batch_tokens(config, table, on_gpu=False)
-    )
+def choose_for_cpus(run: OpenRun, data: PreparedData) -> Choices:
+    """Returns a run's choices on CPUs whose memory is unknown, which takes no planning."""
+    return decide_run(run, data, Machines(use_gpu=False))
 
 
 def fill_auto(config: TrainConfig, table: TokenTable, *, scale: float = 1) -> TrainConfig:
     """Returns the workers' configuration for `scale` times as much data as `table`."""
-    return choose_cpu_layout(config, table).apply(choose_steps(config, table, scale=scale).apply(config))
+    config = choose_steps(config, table, scale=scale).apply(config)
+    return config.replace_auto(micro_batch_tokens=choose_micro_batch_tokens(config, table, on_gpu=False))

@@ -15,6 +15,7 @@ from raylm.data.batching.micro_batches import PackingOptions, plan_micro_batches
 from raylm.data.batching.reader import StepReader
 from raylm.data.batching.sampler import BatchOrder
 from raylm.data.tokenization.table import TokenTable, gather_examples
+from raylm.models.gradient_checkpointing import resolve_checkpointing
 from raylm.objectives.build import make_module
 from raylm.objectives.load import load_weights
 from raylm.objectives.module import LossModule
@@ -160,7 +161,7 @@ def run_in_process(
     from raylm.runs.metrics import read_metrics
 
     table = rows.to_table()
-    config = fill_auto(config, table)
+    config = resolve_checkpointing(fill_auto(config, table), device)
     plan = plan_order(choose_steps(config, table), table)
     run = RunDir(Path(config.run.output))
     run.path.mkdir(parents=True, exist_ok=True)

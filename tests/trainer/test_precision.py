@@ -1,6 +1,7 @@
 """`precision=auto` on a model that bf16 spoils, from training to inference."""
 
 import logging
+import re
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -12,7 +13,7 @@ import raylm
 from raylm.config.inference import InferenceConfig
 from raylm.config.serving import ServeArgs
 from raylm.engines.precision import choose_inference_precision
-from raylm.errors import DoesNotFitError
+from raylm.errors import DoesNotFitError, UnfitPrecisionError
 from raylm.models.files.export_record import ExportRecord, find_record
 from raylm.models.rounding import MAX_GAP
 from raylm.objectives.load import choose_training_precision
@@ -21,9 +22,9 @@ from raylm.runs.events import read_events
 from raylm.runs.metrics import read_metrics
 from raylm.runs.run_dir import RunDir
 from raylm.serving.engine_args import build_vllm_argv
-from raylm.trainer.job import WorkerJob
 from raylm.training.data.steps import choose_steps
-from raylm.training.planning.layout import plan_wider_precision
+from raylm.training.planning.decide import decide
+from raylm.training.restarts import Failure, find_restart
 from tests.data.support import write_rows
 from tests.support.conversations import PAIRS, WriteDataset
 from tests.support.in_process import train
@@ -83,7 +84,7 @@ def test_auto_trains_and_evaluates_a_sensitive_model_as_fp32_does(
         losses[precision] = [line["eval/loss"] for line in read_metrics(tmp_path / precision) if "eval/loss" in line]
         assert find_record(tmp_path / precision / "export").unfit_precisions == ("bf16",)
     assert losses["auto"] == losses["fp32"]
-    assert "starting again in fp32, since bf16 would spoil this model" in caplog.text
+    assert re.search("Restarting with precision=fp32: .* bf16 would spoil this model", caplog.text)
 
     result = raylm.evaluate(None, [f"model={tmp_path / 'auto'}", f"data={validation}", "metrics=[loss]"])
     assert f"{losses['auto'][-1]:.3f}" in str(result)
@@ -190,9 +191,17 @@ def test_a_wider_precision_gets_more_gpus_or_stops_with_the_choices(tmp_path: Pa
     config = describe_run(MODELS["Llama 8B"], tmp_path / "model", "export.enabled=false", "max_seq_len=1024")
     workload = describe_workload(config, 16)
     data = SimpleNamespace(workload=workload, order=workload.order, steps=choose_steps(config, workload.table))
-    job = WorkerJob(config, RunDir(tmp_path), 1, (1,), None, unfit_precisions=("bf16", "fp16"))
-    _, replanned = plan_wider_precision(config, job, data, describe_machines(RTX_4090, 4))
-    assert replanned.config.strategy == "fsdp"
-    assert replanned.resources.num_workers == replanned.config.cluster.num_workers > 1
+    resolved = SimpleNamespace(config=config, choose_rate=lambda _: 1e-4)
+    run = SimpleNamespace(config=config, resolved=resolved, dir=RunDir(tmp_path))
+    error = UnfitPrecisionError("model", "is spoiled.")
+    error.unfit = ("bf16", "fp16")
+
+    def restart(num_gpus: int):
+        machines = describe_machines(RTX_4090, num_gpus)
+        choices = decide(resolved, data.steps, workload, machines).choices
+        return find_restart(Failure(error, choices, run, data, machines)).choices
+
+    wider = restart(4)
+    assert (wider.precision, wider.strategy, wider.num_workers > 1) == ("fp32", "fsdp", True)
     with pytest.raises(DoesNotFitError, match=r"needs fp32, since bf16 and fp16 .* It fits with .* precision=bf16"):
-        plan_wider_precision(config, job, data, describe_machines(RTX_4090, 1))
+        restart(1)

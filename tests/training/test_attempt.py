@@ -5,6 +5,7 @@ import os
 import re
 import shutil
 from collections.abc import Callable
+from dataclasses import replace
 from datetime import date
 from pathlib import Path
 from typing import Any
@@ -21,14 +22,14 @@ from raylm.runs.checkpoints.layout import CheckpointMeta
 from raylm.runs.checkpoints.state import TensorRange
 from raylm.runs.checkpoints.writer import CheckpointWriter
 from raylm.runs.storage import keep_history_stored
-from raylm.trainer.job import Layout, Resources, WorkerJob
+from raylm.trainer.job import Resources, WorkerJob
 from raylm.trainer.supervisor import CheckpointSaved
 from raylm.training.attempt import begin_attempt, open_run
 from raylm.training.data.datasets import prepare_data
 from raylm.training.preflight import check_run
 from raylm.training.resolve import ResolvedRun
 from raylm.training.supervisor import RunSupervisor
-from tests.support.auto import choose_cpu_layout
+from tests.support.auto import choose_for_cpus
 from tests.support.fake_hub import FakeHub
 from tests.support.history import connect, write_metrics
 from tests.support.settings import PLAIN_FULL
@@ -47,7 +48,7 @@ def write_rows(file: Path, word: str, count: int = 8) -> None:
 def begin(resolved: ResolvedRun) -> WorkerJob:
     with open_run(resolved) as run:
         data = prepare_data(resolved, run.dir.start, run.scratch, run=run.dir)
-        return begin_attempt(run, data, choose_cpu_layout(run.config, data.table), Resources())
+        return begin_attempt(run, data, choose_for_cpus(run, data), Resources())
 
 
 @pytest.fixture
@@ -343,7 +344,10 @@ def test_workers_get_the_layout_but_the_runs_file_keeps_auto(
     resolved = check_run(load_config(TrainConfig, None, [*settings, "global_batch_size=3", "num_epochs=2"]))
     with open_run(resolved, start_time=1000.0) as run:
         data = prepare_data(resolved, run.dir.start, run.scratch, run=run.dir)
-        job = begin_attempt(run, data, Layout(num_workers, "fsdp", 96, 0.5), Resources((2, 4), cpus_per_worker=5))
+        layout = {"num_workers": num_workers, "strategy": "fsdp", "micro_batch_tokens": 96, "engine_gpu_share": 0.5}
+        job = begin_attempt(
+            run, data, replace(choose_for_cpus(run, data), **layout), Resources((2, 4), cpus_per_worker=5)
+        )
     assert job.resources == Resources(num_workers, cpus_per_worker=5, engine_gpu_share=0.5)
     assert (job.config.strategy, job.config.training.micro_batch_tokens) == ("fsdp", 96)
     assert (job.num_steps, job.steps_per_epoch, job.deadline) == (6, (3, 3), 1060.0)

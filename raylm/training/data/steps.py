@@ -138,15 +138,15 @@ def estimate_order(steps: Steps, table: TokenTable, *, scale: float, num_windows
     return replace(order, num_windows=num_windows, is_estimated=True)
 
 
-def describe_choice(requested: TrainConfig, chosen: TrainConfig) -> str:
+def describe_choice(requested: TrainConfig, chosen: TrainConfig, *, on_gpu: bool) -> str:
     """Returns the values that `auto` filled in, as command-line overrides. Empty if it had no choice."""
     values = {name: getattr(chosen.training, name) for name in _SETTINGS if getattr(requested.training, name) == "auto"}
     overrides = [f"{name}={value:.10g}" for name, value in values.items() if value is not None]
-    if chosen.cluster.num_workers != requested.cluster.num_workers:
+    if on_gpu and chosen.cluster.num_workers != requested.cluster.num_workers:
         overrides.append(f"num_workers={chosen.cluster.num_workers}")
     if chosen.strategy != requested.strategy:
         overrides.append(f"strategy={chosen.strategy}")
-    if chosen.training.gradient_checkpointing != requested.training.gradient_checkpointing:
+    if on_gpu and chosen.training.gradient_checkpointing != requested.training.gradient_checkpointing:
         overrides.append(f"gradient_checkpointing={str(chosen.training.gradient_checkpointing).lower()}")
     if requested.training.compile == "auto" and chosen.training.compile is True:
         overrides.append("compile=true")

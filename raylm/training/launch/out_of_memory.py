@@ -1,46 +1,13 @@
-"""Explains GPU and host out-of-memory (OOM) errors, and restarts a run that only failed because the planner chose to
-store activations. For any other, the driver adds the settings that help (training/planning/layout.py).
-"""
+"""Explains GPU and host out-of-memory (OOM) errors. The driver adds the settings that help (planning/layout.py)."""
 
 import re
-from collections.abc import Callable
-from dataclasses import replace
 
-from raylm.config.train import TrainConfig
 from raylm.errors import HostMemoryError, OutOfMemoryError
-from raylm.runs.checkpoints.layout import find_newest_checkpoint
-from raylm.runs.events import Message, Phase, PhaseStart, Send
-from raylm.trainer.job import WorkerJob, WorkerResult
+from raylm.runs.events import Phase
 
 _GPU = re.compile(r"out of memory|CUBLAS_STATUS_ALLOC_FAILED")
 _HOST = re.compile(r".*(DefaultCPUAllocator|std::bad_alloc|Cannot allocate memory|running low on memory).*")
 """Matches host OOM messages from PyTorch, C++, the OS and Ray, which kills workers before a node's memory is full."""
-
-
-def find_fallback(config: TrainConfig, job: WorkerJob) -> WorkerJob | None:
-    """Returns the job with every block checkpointed, if the planner chose less, rather than the user's `config`."""
-    if config.training.gradient_checkpointing != "auto" or job.config.training.gradient_checkpointing in ("auto", True):
-        return None
-    return replace(job, config=job.config.replace({"training.gradient_checkpointing": True}))
-
-
-def train_with_fallback(
-    train: Callable[[WorkerJob], WorkerResult], job: WorkerJob, fallback: WorkerJob, send: Send
-) -> WorkerResult:
-    """Trains `job`. If a GPU runs out of memory, continues with `fallback` from the newest checkpoint."""
-    from raylm.utils.device import release_freed_memory  # imports PyTorch
-
-    try:
-        return train(job)
-    except HostMemoryError:
-        raise
-    except OutOfMemoryError as error:
-        job.run_dir.failure.unlink(missing_ok=True)
-        send(PhaseStart(Phase.RESTARTING_WORKERS))
-        send(Message(warning=f"Restarting with gradient_checkpointing=true: {error.where}: {error.problem}"))
-    release_freed_memory()  # in a trial's process, the error has held on to the model until now
-    newest = find_newest_checkpoint(job.run_dir.checkpoints)
-    return train(replace(fallback, start_from=newest or job.start_from))
 
 
 def explain_memory(error: Exception, *, phase: Phase, where: str) -> OutOfMemoryError | None:

@@ -2,16 +2,15 @@
 
 Compiling takes a minute or two, and then speeds up a dense model's steps by 11% to 18%. That's counted from the memory
 traffic of Inductor's fused kernels, not measured on a GPU, so a run that fails restarts uncompiled
-(training/launch/compile_fallback.py). Like the layout, the choice changes results only by rounding.
+(training/restarts.py). Like the layout, the choice changes results only by rounding.
 """
 
 import math
 
 import torch
 
-from raylm.config.load import load_config
+from raylm.config.conflicts import COMPILE, find_conflict
 from raylm.config.train import TrainConfig
-from raylm.errors import ConfigError
 from raylm.models.attention.packed import MASKED
 from raylm.models.experts.routers import find_routers
 from raylm.models.gradient_checkpointing import resolve_checkpointing
@@ -54,11 +53,7 @@ def _suits_settings(config: TrainConfig) -> bool:
         return False
     if config.training.check_gradients is False:  # nothing would notice a wrong kernel
         return False
-    try:
-        load_config(TrainConfig, config, {"training.compile": True})
-    except ConfigError:
-        return False
-    return True
+    return not find_conflict(config, adding=COMPILE)
 
 
 def _suits_model(module: LossModule) -> bool:

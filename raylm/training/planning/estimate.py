@@ -11,7 +11,6 @@ import torch
 from raylm.config.train import TrainConfig
 from raylm.data.inspection.estimate import estimate_dataset
 from raylm.errors import ConfigError
-from raylm.models.gradient_checkpointing import resolve_checkpointing
 from raylm.models.nf4 import count_original_elements
 from raylm.models.structure import unwrap_model
 from raylm.trainer.micro_batches import (
@@ -29,9 +28,10 @@ from raylm.training.data.overlap import select_validation_rows
 from raylm.training.data.steps import choose_steps, describe_choice, plan_order, warn_about_run_length
 from raylm.training.data.workload import MicroBatchShape, Workload, choose_micro_batch_tokens
 from raylm.training.planning.advice import advise_settings, list_overrides
-from raylm.training.planning.compilation import should_compile
+from raylm.training.planning.decide import decide
 from raylm.training.planning.duration import Duration, count_extra_flops, estimate_duration
 from raylm.training.planning.hardware import PROCESS_BYTES, Machines, find_planned_machines
+from raylm.training.planning.layout import is_refused
 from raylm.training.planning.memory import Memory, format_strategy, list_strategy_variants
 from raylm.training.planning.network import warn_about_network
 from raylm.training.planning.plan import Plan
@@ -64,7 +64,6 @@ def plan_training(
     data = estimate_dataset(resolved.open_train(prompts))
     data.report.check_kind("data.train", config.objective)
     resolved.check_long_rows(data.report, "data.train", is_partial=not data.exact)
-    requested = config
     if config.data.eval:
         evaluated = estimate_dataset(resolved.open_eval(prompts), is_validation=True)
         resolved.check_long_rows(evaluated.report, "data.eval", is_partial=not evaluated.exact)
@@ -74,12 +73,13 @@ def plan_training(
             data = replace(data, table=data.table.take(~left_out.find(data.table)))
     chosen_steps = choose_steps(config, data.table, scale=data.scale)
     order = plan_order(chosen_steps, data.table, scale=data.scale)
-    workload = Workload(data.table, order, is_complete=data.exact)
-    best = search_layouts(requested, workload, machines)
-    chosen_config = resolved.fit_rate_to_batch(chosen_steps.apply(best.config))
-    config = resolve_checkpointing(chosen_config, device)
-    if should_compile(requested, best, workload):  # not in `config`, which is also tried with other strategies
-        chosen_config = chosen_config.replace({"training.compile": True})
+    workload = Workload(data.table, order, is_complete=data.exact, has_grown_length=resolved.has_grown_length)
+    decision = decide(resolved, chosen_steps, workload, machines)
+    requested = decision.asked
+    best = decision.estimate or search_layouts(requested, workload, machines)  # which then raises the reason
+    refused = is_refused(best, workload)
+    chosen_config = decision.choices.apply(requested)
+    config = chosen_config.replace({"training.compile": False})  # it's also tried with other strategies
     workers = config.cluster.max_workers
     precision = best.estimator.precision
     module = best.estimator.module
@@ -133,7 +133,7 @@ def plan_training(
         global_batch_size=order.global_batch_size,
         micro_batch_tokens=workload.count_micro_batch_tokens(config),
         idle_ratio=packing.idle_ratio,
-        auto_settings=describe_choice(resolved.requested, chosen_config),
+        auto_settings=describe_choice(resolved.requested, chosen_config, on_gpu=on_gpu),
         tokens_per_step=round(tokens_per_step),
         loss_token_ratio=data.loss_token_ratio,
         flops_per_token=flops,
@@ -150,6 +150,8 @@ def plan_training(
         node_limit_bytes=0 if memory_gib else machines.host_bytes,
         fitting_settings=" ".join(list_overrides(fitting_settings)),
         caveat=best.caveat,
+        is_refused=refused,
+        may_widen_precision=resolved.config.training.precision == "auto" and precision != "fp32",
     )
 
 

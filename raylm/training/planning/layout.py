@@ -8,28 +8,24 @@ import logging
 import math
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from dataclasses import replace
 from functools import partial
 
 from raylm.config.train import TrainConfig
 from raylm.errors import DoesNotFitError, HostMemoryError, OutOfMemoryError, RaylmError, first_line
 from raylm.runs.changes import MAY_CHANGE, matches
-from raylm.runs.checkpoints.layout import read_meta
 from raylm.runs.run_dir import RunDir
-from raylm.storage.paths import AnyPath
-from raylm.trainer.job import Layout, WorkerJob
+from raylm.trainer.job import WorkerJob
 from raylm.training.checks.disk import find_disk_shortage
 from raylm.training.checks.optimizer import check_own_optimizer
 from raylm.training.data.datasets import PreparedData
-from raylm.training.data.workload import Workload, choose_micro_batch_tokens
+from raylm.training.data.workload import Workload
 from raylm.training.launch.failures import record_failure
 from raylm.training.planning.advice import Settings, advise_after_failure, advise_settings, list_overrides
-from raylm.training.planning.compilation import should_compile
 from raylm.training.planning.duration import estimate_min_seconds
 from raylm.training.planning.hardware import Machines
 from raylm.training.planning.memory import FP32, estimate_file_bytes
 from raylm.training.planning.network import warn_about_network
-from raylm.training.planning.search import LayoutEstimate, predict_precision, search_layouts
+from raylm.training.planning.search import LayoutEstimate, search_layouts
 from raylm.training.planning.step_time import estimate_computed_ratio
 from raylm.utils.display import warn_once
 from raylm.utils.formatting import format_count, format_gib, format_labeled
@@ -39,63 +35,18 @@ logger = logging.getLogger(__name__)
 _TRY_ANYWAY = "To try anyway, set on_shortage=warn."
 
 
-def plan_layout(
-    config: TrainConfig, data: PreparedData, machines: Machines, run: RunDir, *, resumes: bool = False
-) -> Layout:
-    """Chooses a run's layout, and checks that its memory and disks suffice. See `check_memory` for `resumes`.
+def check_decision(
+    config: TrainConfig, estimate: LayoutEstimate | None, data: PreparedData, run: RunDir, *, resumes: bool = False
+) -> None:
+    """Checks that a run's memory and disks suffice, as far as that's known. See `check_memory` for `resumes`.
 
     Raises:
-        DoesNotFitError: The weights, gradients and optimizer state alone are too large.
+        DoesNotFitError: See `is_refused`.
         RunDirError: What the run is expected to write doesn't fit on the workers' disks.
     """
-    estimate = check_memory(config, data.workload, machines, resumes=resumes)
-    if estimate is None:
-        num_tokens = choose_micro_batch_tokens(config, data.table, on_gpu=machines.use_gpu)
-        return Layout(config.cluster.num_workers, config.training.strategy, num_tokens, machines.engine_gpu_share)
-    _check_disks(estimate, data, run)
-    return replace(estimate.layout, compiles=should_compile(config, estimate, data.workload))
-
-
-def keep_precision(config: TrainConfig, machines: Machines, checkpoint: AnyPath | None) -> TrainConfig:
-    """Returns the settings to plan a run with: those with the precision in which `auto` continues a checkpoint."""
-    if not (checkpoint and machines.has_known_size):
-        return config
-    meta = read_meta(checkpoint)
-    precision = predict_precision(config, machines, unfit=meta.unfit_precisions, kept=meta.auto_precision)
-    is_usual = precision == predict_precision(config, machines)
-    return config if is_usual else config.replace({"training.precision": precision})
-
-
-def plan_wider_precision(
-    config: TrainConfig, job: WorkerJob, data: PreparedData, machines: Machines
-) -> tuple[TrainConfig, WorkerJob]:
-    """Plans a job again, now that its `unfit_precisions` are known. Returns the settings that it was planned with, and
-    the new job.
-
-    Raises:
-        DoesNotFitError: The run doesn't fit in a precision that suits the model.
-    """
-    unfit = " and ".join(job.unfit_precisions or ())
-    precision = predict_precision(config, machines, unfit=job.unfit_precisions)
-    config = config.replace({"training.precision": precision})
-    logger.info("starting again in %s, since %s would spoil this model", precision, unfit)
-    try:
-        layout = plan_layout(config, data, machines, job.run_dir)
-    except DoesNotFitError as error:
-        problem = f"needs {precision}, since {unfit} would spoil it, but {error.problem}"
-        refusal = DoesNotFitError(error.where, problem, f"{error.remedy} To accept a worse model, set precision=bf16.")
-        refusal.overrides = error.overrides
-        with record_failure(job.run_dir):
-            raise refusal from None
-    requested = {
-        "training.gradient_checkpointing": config.training.gradient_checkpointing,
-        "training.compile": config.training.compile,
-    }
-    planned = layout.apply(job.config.replace(requested))
-    resources = job.resources
-    if not planned.cluster.is_elastic:
-        resources = replace(resources, num_workers=planned.cluster.max_workers)
-    return config, replace(job, config=planned, resources=resources)
+    if estimate:
+        _check_estimate(config, data.workload, estimate, resumes=resumes)
+        _check_disks(estimate, data, run)
 
 
 def check_memory(
@@ -107,9 +58,18 @@ def check_memory(
         resumes: Whether the run continues from a checkpoint, which limits the settings that can change.
 
     Raises:
-        DoesNotFitError: The weights, gradients and optimizer state alone are too large, or the length that `auto`
-            chose for long rows is.
+        DoesNotFitError: See `is_refused`.
     """
+    estimate = find_layout(config, workload, machines, fewest=fewest)
+    if estimate:
+        _check_estimate(config, workload, estimate, resumes=resumes)
+    return estimate
+
+
+def find_layout(
+    config: TrainConfig, workload: Workload, machines: Machines, *, fewest: bool = False
+) -> LayoutEstimate | None:
+    """Like `search_layouts`, but only warns and returns None if the run can't be planned."""
     if not machines.has_known_size:
         settings = (config.cluster.num_workers, config.training.strategy, config.training.micro_batch_tokens)
         if machines.use_gpu and "auto" in settings:
@@ -132,11 +92,22 @@ def check_memory(
         return None
     if estimate.config.strategy != config.strategy:  # `auto` chose a strategy that wasn't rehearsed
         check_own_optimizer(estimate.config)
+    return estimate
+
+
+def is_refused(estimate: LayoutEstimate, workload: Workload) -> bool:
+    """Returns whether the weights, gradients and optimizer state alone are too large, or the length that `auto` chose
+    for long rows is."""
+    return estimate.is_impossible or (workload.has_grown_length and not estimate.has_room())
+
+
+def _check_estimate(config: TrainConfig, workload: Workload, estimate: LayoutEstimate, *, resumes: bool) -> None:
+    machines = estimate.machines
     if estimate.caveat:
         warn_once(logger, estimate.caveat)
     if estimate.is_impossible:
         refuse_or_warn(_make_refusal(config, workload, estimate, resumes=resumes), config)
-    elif workload.has_grown_length and not estimate.has_room():
+    elif is_refused(estimate, workload):
         refuse_or_warn(_make_length_refusal(config, workload, estimate), config)
     elif not estimate.has_room():
         logger.warning(
@@ -151,7 +122,6 @@ def check_memory(
             format_gib(estimate.memory.exporting),
             format_gib(machines.host_bytes),
         )
-    return estimate
 
 
 def refuse_or_warn(shortage: RaylmError, config: TrainConfig, *, is_certain: bool = True) -> None:
@@ -184,7 +154,7 @@ def advise_when_out_of_memory(
     except OutOfMemoryError as error:
         on_host = isinstance(error, HostMemoryError)
         settings: Settings = {}
-        with suppress(Exception):  # as in `check_memory`
+        with suppress(Exception):  # as in `find_layout`
             if machines.has_known_size:
                 settings = advise_after_failure(config, workload, machines, job.config, on_host=on_host)
         overrides = " ".join(list_overrides(settings))
@@ -252,7 +222,7 @@ def _make_refusal(
         f"{parts} need {format_gib(needed)} GiB {place}, where {format_gib(available)} GiB are available."
     )
     settings: Settings = {}
-    with suppress(Exception):  # as in `check_memory`
+    with suppress(Exception):  # as in `find_layout`
         settings = advise_settings(config, workload, machines)
     overrides = list_overrides(settings)
     if not overrides:
@@ -270,7 +240,7 @@ def _make_length_refusal(config: TrainConfig, workload: Workload, estimate: Layo
         f"the rows need {config.max_seq_len:,} tokens, which leaves too little memory: {describe_memory(estimate)}."
     )
     remedy = "Use more or larger GPUs, or set a lower max_seq_len to skip long rows (data.truncation shortens them)."
-    with suppress(Exception):  # as in `check_memory`
+    with suppress(Exception):  # as in `find_layout`
         if overrides := list_overrides(advise_settings(config, workload, estimate.machines)):
             remedy = f"It fits with {' '.join(overrides)}. {remedy}"
     return DoesNotFitError("data.max_seq_len", problem, remedy)

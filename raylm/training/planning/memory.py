@@ -13,6 +13,7 @@ from typing import Any
 
 from torch import nn
 
+from raylm.config.conflicts import DEEPSPEED, find_conflict
 from raylm.config.deepspeed import GATHER_LIMITS, MAX_GATHERED, build_deepspeed_config
 from raylm.config.shared import ModelConfig
 from raylm.config.train import TrainConfig
@@ -129,7 +130,7 @@ def list_strategy_variants(config: TrainConfig, *, on_gpu: bool) -> list[TrainCo
         _replace_strategy(config, strategy, settings)
         for strategy, settings in STRATEGY_VARIANTS
         if (on_gpu or not settings.get("cpu_offload"))
-        and not (config.method.quantized and strategy == "deepspeed")
+        and not (strategy == "deepspeed" and find_conflict(config, adding=DEEPSPEED))
         and supports_strategy(config.optimizer.name, strategy)
     ]
     by_name = {format_strategy(variant): variant for variant in (*variants, config)}

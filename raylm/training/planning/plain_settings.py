@@ -73,7 +73,7 @@ def find_plain_settings(
         resumes: Whether the run continues earlier steps, in which case its method can't change.
     """
     usual = _combine_fitting(_list_usual_changes(config, tried), config, workload, machines)
-    return usual or _combine_fitting(_list_last_resorts(tried, machines, resumes=resumes), config, workload, machines)
+    return usual or _combine_fitting(_list_last_resorts(tried, resumes=resumes), config, workload, machines)
 
 
 def _report_exception(cause: Exception) -> FirstStepError:
@@ -106,13 +106,13 @@ def _list_usual_changes(config: TrainConfig, tried: TrainConfig) -> Iterator[Set
         yield {"training.gradient_checkpointing": "true"}
 
 
-def _list_last_resorts(tried: TrainConfig, machines: Machines, *, resumes: bool) -> Iterator[Settings]:
+def _list_last_resorts(tried: TrainConfig, *, resumes: bool) -> Iterator[Settings]:
     training = tried.training
     if tried.method.quantized and not resumes:
         yield {"training.method": "lora"}
     if training.precision != "fp32":
         yield {"training.precision": "fp32"}
-    if training.gradient_checkpointing and (machines.use_gpu or training.gradient_checkpointing != "auto"):
+    if training.gradient_checkpointing:
         yield {"training.gradient_checkpointing": "false"}
 
 

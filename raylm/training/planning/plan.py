@@ -43,6 +43,8 @@ class Plan(ReadableResult):
         node_limit_bytes: A node's host memory; 0 if `memory_gib` is set.
         fitting_settings: If memory is short or tight, command-line overrides that need less.
         caveat: A warning if the memory leaves out activations, or else an empty string.
+        is_refused: Whether training would stop for lack of memory before it starts.
+        may_widen_precision: Whether the workers may still find that `precision` is too coarse for the model.
 
     Example:
         plan = raylm.plan("run.yaml", memory_gib=80)
@@ -86,6 +88,8 @@ class Plan(ReadableResult):
     node_limit_bytes: int
     fitting_settings: str = ""
     caveat: str = ""
+    is_refused: bool = False
+    may_widen_precision: bool = False
 
     @property
     def chosen(self) -> Memory:
@@ -96,7 +100,8 @@ class Plan(ReadableResult):
     def fits(self) -> bool:
         """Whether the configured strategy fits in both per-rank and per-node memory."""
         engine_fits = self.engine.peak <= self.engine.limit
-        return self.chosen.fits and engine_fits and self.node_bytes <= (self.node_limit_bytes or self.node_bytes)
+        node_fits = self.node_bytes <= (self.node_limit_bytes or self.node_bytes)
+        return self.chosen.fits and engine_fits and node_fits and not self.is_refused
 
     def __str__(self) -> str:
         return escape_controls("\n".join(format_plan(self)))
@@ -157,6 +162,10 @@ def format_plan(plan: Plan) -> list[str]:
         lines.append("The time leaves out generation and rewards, which usually take longer than training.")
     if plan.caveat:
         lines.append(plan.caveat)
+    if plan.may_widen_precision:
+        lines.append(f"If {plan.precision} proves too coarse for this model, training switches to a wider precision.")
+    if plan.is_refused and plan.chosen.fits:
+        lines.append("Long rows have raised max_seq_len, so training only starts if a tenth of the memory stays free.")
     if not plan.fits:
         lines.append(f"{plan.strategy} does not fit.")
     if plan.fitting_settings:

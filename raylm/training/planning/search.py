@@ -12,17 +12,16 @@ from itertools import accumulate, product
 
 import torch
 
+from raylm.config.conflicts import DEEPSPEED, find_conflict
 from raylm.config.engine import count_engine_gpus
-from raylm.config.load import load_config
+from raylm.config.shared import NumWorkers
 from raylm.config.train import TrainConfig
-from raylm.errors import ConfigError
 from raylm.models.attention.packed import MASKED
 from raylm.models.gradient_checkpointing import resolve_checkpointing
 from raylm.models.load import load_model_config, select_attention
 from raylm.objectives.load import choose_training_precision
 from raylm.objectives.roles import find_setting_obstacle
-from raylm.optim.checks import check_optimizer_use
-from raylm.trainer.job import Layout
+from raylm.optim.registry import supports_strategy
 from raylm.trainer.micro_batches import estimate_packing, make_packing_options
 from raylm.training.data.idle_workers import MAX_QUIET_IDLING
 from raylm.training.data.workload import Workload, choose_micro_batch_tokens
@@ -44,6 +43,34 @@ _LIGHTER_CHECKPOINTING = (False, 2)
 """What `gradient_checkpointing=auto` can mean besides recomputing every block. Each costs a trace if it's tried."""
 _BF16_CAPABILITY = (8, 0)
 _CPU = torch.device("cpu")
+
+
+@dataclass(frozen=True, slots=True)
+class Layout:
+    """One way to spread a run over its machines.
+
+    Attributes:
+        engine_gpu_share: See Resources.
+        lighter_checkpointing: What `gradient_checkpointing=auto` means if the GPUs have room to store some blocks'
+            activations, such as False or 2. None leaves the setting alone.
+    """
+
+    num_workers: NumWorkers
+    strategy: str
+    micro_batch_tokens: int
+    engine_gpu_share: float = 1.0
+    lighter_checkpointing: bool | int | None = None
+
+    def apply(self, config: TrainConfig) -> TrainConfig:
+        """Returns the configuration with this layout."""
+        changes = {
+            "cluster.num_workers": self.num_workers,
+            "training.strategy": self.strategy,
+            "training.micro_batch_tokens": self.micro_batch_tokens,
+        }
+        if self.lighter_checkpointing is not None:
+            changes["training.gradient_checkpointing"] = self.lighter_checkpointing
+        return config.replace(changes)
 
 
 @dataclass(frozen=True, slots=True)
@@ -190,7 +217,10 @@ def predict_precision(
     config: TrainConfig, machines: Machines, *, unfit: Collection[str] | None = None, kept: str | None = None
 ) -> str:
     """Returns what `choose_training_precision` will return on these machines."""
-    has_bf16 = machines.gpu.capability >= _BF16_CAPABILITY if machines.gpu else has_native_bf16(_CPU)
+    if machines.use_gpu:
+        has_bf16 = machines.gpu is None or machines.gpu.capability >= _BF16_CAPABILITY
+    else:
+        has_bf16 = has_native_bf16(_CPU)
     return choose_training_precision(config, on_gpu=machines.use_gpu, has_bf16=has_bf16, unfit=unfit, kept=kept)
 
 
@@ -353,9 +383,5 @@ class _Search:
         return 1
 
     def _supports_zero(self) -> bool:
-        changes = {"training.strategy": "deepspeed", "training.precision": self._estimator.precision}
-        try:
-            check_optimizer_use(load_config(TrainConfig, self._config, changes))
-        except ConfigError:
-            return False
-        return True
+        config = self._config.replace({"training.precision": self._estimator.precision})
+        return supports_strategy(config.optimizer.name, "deepspeed") and not find_conflict(config, adding=DEEPSPEED)

@@ -124,8 +124,8 @@ def test_an_epoch_includes_weights_and_unread_windows_but_not_split_turns() -> N
 
 def test_the_logged_overrides_reproduce_the_choice() -> None:
     chosen = fill_auto(load(), BANKING)
-    assert get_choice(load(describe_choice(load(), chosen))) == (8, 2.6, 1024)
-    assert not describe_choice(chosen, chosen)
+    assert get_choice(load(describe_choice(load(), chosen, on_gpu=False))) == (8, 2.6, 1024)
+    assert not describe_choice(chosen, chosen, on_gpu=True)
 
 
 @pytest.mark.parametrize(

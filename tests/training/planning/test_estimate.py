@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 import raylm
-from raylm.training.planning import estimate
+from raylm.training.planning import decide
 from raylm.training.planning.layout import check_memory
 from raylm.training.planning.plan import Plan
 from tests.data.support import write_rows
@@ -44,7 +44,7 @@ def test_a_plan_has_the_estimate_that_a_run_acts_on(
 ) -> None:
     candidates = []
     monkeypatch.setattr(
-        estimate, "search_layouts", lambda *inputs: candidates.append(check_memory(*inputs)) or candidates[-1]
+        decide, "find_layout", lambda *inputs: candidates.append(check_memory(*inputs)) or candidates[-1]
     )
     plan = make_plan(*settings)
     (candidate,) = candidates
@@ -57,6 +57,15 @@ def test_an_elastic_run_fits_if_its_most_workers_do(make_plan: MakePlan) -> None
     between = sum(peaks) / 2 / 2**30
     assert not make_plan(*sharded, "cluster.num_workers=2", memory_gib=between).fits
     assert make_plan(*sharded, "cluster.num_workers=[2, 8]", memory_gib=between).fits
+
+
+def test_a_plan_refuses_long_rows_that_leave_no_margin_as_training_does(make_plan: MakePlan, tmp_path: Path) -> None:
+    rows = write_rows(tmp_path / "long.jsonl", [{"prompt": letter * 5000, "completion": "yes"} for letter in "ab"])
+    settings = (f"data.train={rows}", "training.gradient_checkpointing=true", "training.micro_batch_tokens=1024")
+    tight_gib = 1.05 * make_plan(*settings).chosen.peak / 2**30
+    assert make_plan(*settings, "data.max_seq_len=6000", memory_gib=tight_gib).fits
+    grown = make_plan(*settings, memory_gib=tight_gib)
+    assert (grown.chosen.fits, grown.is_refused, grown.fits) == (True, True, False)
 
 
 def test_a_long_plan_says_that_it_compiles(make_plan: MakePlan, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -45,7 +45,7 @@ def test_a_run_with_room_stores_its_activations(describe: Describe, settings: li
     estimate = search_layouts(config, describe_workload(config), cards(79, 2))
     chosen = estimate.layout.apply(config.replace_auto(global_batch_size=1, num_epochs=1))
     assert (chosen.training.gradient_checkpointing is False) == expected
-    assert ("gradient_checkpointing=false" in describe_choice(config, chosen)) == expected
+    assert ("gradient_checkpointing=false" in describe_choice(config, chosen, on_gpu=True)) == expected
 
 
 def test_lisa_with_frozen_embeddings_plans_for_all_blocks_activations(describe: Describe) -> None:
