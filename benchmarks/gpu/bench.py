@@ -17,7 +17,7 @@ import psutil
 from benchmarks.rounds import ROOT
 
 Command = Sequence[object]
-Figures = dict[str, float | str | None]
+Figures = dict[str, Any]
 
 RAYLM = Path(sys.executable).with_name("raylm")
 _STOP_S = 15

@@ -28,7 +28,7 @@ class _PagedState(defaultdict[Tensor, dict[str, Any]]):
 class AdamW(AdamW8bit):
     """AdamW with 8-bit state (arXiv:1711.05101, Algorithm 2)."""
 
-    @wraps(AdamW8bit.__init__)  # the signature lists the valid options
+    @wraps(AdamW8bit.__init__)  # type: ignore[misc]  # the signature lists the valid options
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
         _prepare_pages(self)
@@ -37,7 +37,7 @@ class AdamW(AdamW8bit):
 class Lion(Lion8bit):
     """Lion with 8-bit state (arXiv:2302.06675, Algorithm 2)."""
 
-    @wraps(Lion8bit.__init__)
+    @wraps(Lion8bit.__init__)  # type: ignore[misc]
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
         _prepare_pages(self)
