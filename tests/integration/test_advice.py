@@ -123,7 +123,7 @@ def test_a_damaged_checkpoint(config: TrainConfig, keep_last: int) -> None:
 @pytest.mark.parametrize("step", [1, 3])
 def test_too_little_memory(config: TrainConfig, step: int) -> None:
     """The run continues with the settings that the error names."""
-    config = load_config(TrainConfig, config, {"training.micro_batch_tokens": 128})
+    config = load_config(TrainConfig, config, {"micro_batch_tokens": 128, "gradient_checkpointing": False})
     with pytest.raises(TrainingError, match="memory") as caught:
         train(config, callbacks=[Fails(step, torch.OutOfMemoryError("CUDA out of memory."))])
     changes = re.findall(r"\b(?!output=)\w+=\w+", caught.value.remedy)
