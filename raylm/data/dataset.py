@@ -29,7 +29,7 @@ from raylm.data.detection.rows import (
 )
 from raylm.data.detection.typed_values import warn_about_typed_values
 from raylm.data.files.readers import RawRow, read_rows
-from raylm.data.formats.parse import ParsedRow, describe_column
+from raylm.data.formats.parsed_row import ParsedRow, describe_column
 from raylm.data.prompts import PromptOptions, PromptUse, check_prompt_columns
 from raylm.data.snapshots.folders import read_typed_values, read_unused_columns, reject_incomplete_snapshot
 from raylm.data.tokenization.prompt_reader import PromptReader

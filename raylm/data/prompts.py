@@ -19,7 +19,6 @@ from raylm.data.detection.rows import parse_text
 from raylm.data.files.readers import LINES, RawRow
 from raylm.data.formats.content import MEDIA_WORDS, format_completion, is_messages, load_row, parse_container
 from raylm.data.formats.images import IGNORE_IMAGES
-from raylm.data.formats.parse import ParsedRow
 from raylm.data.formats.parse_prompts import (
     PROMPT_COLUMN_KEYS,
     choose_prompt_format,
@@ -27,6 +26,7 @@ from raylm.data.formats.parse_prompts import (
     parse_prompt_column,
     parse_prompt_row,
 )
+from raylm.data.formats.parsed_row import ParsedRow
 from raylm.data.formats.preference_pairs import split_completions
 from raylm.data.formats.preferences import build_exchange
 from raylm.data.formats.renaming import (
@@ -42,7 +42,8 @@ from raylm.data.formats.renaming import (
 )
 from raylm.data.native_prompts import is_native_prompt
 from raylm.data.problems import LayoutProblem, RowProblem
-from raylm.data.schema import Message, Tool, UnusableText, format_as_text, starts_with_markup
+from raylm.data.row_json import UnusableText
+from raylm.data.schema import Message, Tool, format_as_text, starts_with_markup
 from raylm.data.templates.resolve import AUTO, PLAIN
 from raylm.errors import DataError
 

@@ -13,7 +13,7 @@ from raylm.data.dataset import FileDataset
 from raylm.data.detection.resolve import NUM_FIRST_ROWS
 from raylm.data.detection.rows import parse_raw_row
 from raylm.data.files.readers import RawRow, format_position
-from raylm.data.formats.parse import ParsedRow
+from raylm.data.formats.parsed_row import ParsedRow
 from raylm.data.formats.preference_pairs import RowConversations, build_row_conversations
 from raylm.data.formats.reasoning import ReasoningMarkers, split_reasoning
 from raylm.data.templates.jinja import list_variables

@@ -13,7 +13,7 @@ from raylm.data.dataset import FileDataset
 from raylm.data.detection.layouts import apply_closest_layout, apply_complete_layout, has_own_layout, has_own_prompt
 from raylm.data.detection.resolve import SourceFile, list_files, read_first_raw_rows
 from raylm.data.files.readers import LINES, SHEET_SUFFIXES, TEXT_SUFFIXES, format_position
-from raylm.data.formats.parse import ParsedRow
+from raylm.data.formats.parsed_row import ParsedRow
 from raylm.data.prompts import PromptParser, is_trained_bare
 from raylm.data.templates.resolve import AUTO, PLAIN
 from raylm.errors import ConfigError, DataError

@@ -19,7 +19,7 @@ from raylm.data.detection.advice import check_parsed_columns
 from raylm.data.detection.resolve import SourceFile, check_files_exist
 from raylm.data.detection.rows import parse_text
 from raylm.data.files.readers import RawRow
-from raylm.data.formats.parse import ParsedRow
+from raylm.data.formats.parsed_row import ParsedRow
 from raylm.inference.answers import ResultBatch
 from raylm.inference.batches import (
     MAX_LOCAL_ROWS,

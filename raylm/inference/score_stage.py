@@ -16,12 +16,13 @@ from raylm.config.score import ScoreConfig
 from raylm.data.detection.resolve import SourceFile
 from raylm.data.files.readers import RawRow
 from raylm.data.formats.content import load_row, parse_container
-from raylm.data.formats.parse import ParsedRow
+from raylm.data.formats.parsed_row import ParsedRow
 from raylm.data.formats.reasoning import get_final_answer
 from raylm.data.formats.renaming import rename_columns
 from raylm.data.problems import RowProblem, as_row_problem
 from raylm.data.prompts import parse_completions
-from raylm.data.schema import build_conversation, format_as_text, load_json, parse_messages
+from raylm.data.row_json import load_json
+from raylm.data.schema import build_conversation, format_as_text, parse_messages
 from raylm.errors import ModelError
 from raylm.inference.answers import Line, ResultBatch
 from raylm.inference.batches import (

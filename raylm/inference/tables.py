@@ -15,7 +15,7 @@ import pyarrow as pa
 from raylm.data.detection.resolve import SourceFile
 from raylm.data.files.readers import RawRow, read_rows
 from raylm.data.problems import as_utf8
-from raylm.data.schema import read_marks
+from raylm.data.row_json import read_marks
 from raylm.data.snapshots.folders import find_digest
 from raylm.errors import DataError
 from raylm.inference.answers import Line

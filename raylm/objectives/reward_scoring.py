@@ -10,7 +10,7 @@ from torch.nn.utils.rnn import pad_sequence
 from raylm.config.data import DataConfig
 from raylm.data.dataset import FileDataset
 from raylm.data.detection.resolve import SourceFile
-from raylm.data.formats.parse import ParsedRow
+from raylm.data.formats.parsed_row import ParsedRow
 from raylm.data.problems import RowProblem
 from raylm.data.templates.resolve import AUTO, warn_about_unknown_variables
 from raylm.errors import explain_non_finite

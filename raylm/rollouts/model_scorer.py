@@ -10,7 +10,7 @@ import torch
 from raylm.config.data import DataConfig, SourceConfig
 from raylm.config.rollout import RewardConfig
 from raylm.data.detection.resolve import SourceFile
-from raylm.data.formats.parse import ParsedRow
+from raylm.data.formats.parsed_row import ParsedRow
 from raylm.data.formats.reasoning import ReasoningMarkers
 from raylm.data.problems import RowProblem
 from raylm.objectives.reward_scoring import RewardModel

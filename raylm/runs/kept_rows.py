@@ -24,9 +24,9 @@ from raylm.data.detection.resolve import SourceFile, name_files
 from raylm.data.detection.rows import parse_raw_row
 from raylm.data.duplicates.texts import parse_compared_row
 from raylm.data.files.readers import RawRow, ReadOptions
-from raylm.data.formats.parse import ParsedRow
+from raylm.data.formats.parsed_row import ParsedRow
 from raylm.data.inspection.convert import to_standalone_object
-from raylm.data.schema import dump_json
+from raylm.data.row_json import dump_json
 from raylm.data.snapshots.folders import KEPT_PREFIX, SNAPSHOTS_FOLDER, find_digest
 from raylm.data.streaming.pieces import DataPiece, drop_unused_columns, parse_piece
 from raylm.data.streaming.window_reader import WindowedDataset

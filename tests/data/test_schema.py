@@ -3,7 +3,8 @@ from typing import Any
 import pytest
 
 from raylm.data.problems import RowProblem
-from raylm.data.schema import load_json, parse_conversation, parse_messages, parse_tools
+from raylm.data.row_json import load_json
+from raylm.data.schema import parse_conversation, parse_messages, parse_tools
 
 USER = {"role": "user", "content": "hi"}
 BOT = {"role": "assistant", "content": "hello"}

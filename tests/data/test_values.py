@@ -18,7 +18,8 @@ from raylm.config.data import DataConfig
 from raylm.data.formats.content import load_row
 from raylm.data.inspection.preview import preview_rows
 from raylm.data.prompts import serialize_reward_arguments
-from raylm.data.schema import dump_json, load_json, parse_conversation
+from raylm.data.row_json import dump_json, load_json
+from raylm.data.schema import parse_conversation
 from raylm.data.snapshots.object_rows import encode_object
 from raylm.data.templates.jinja import JinjaRenderer
 from tests.data.support import open_train

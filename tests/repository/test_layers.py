@@ -36,7 +36,7 @@ LAYERS = [
 ]
 LAYER = {package: layer for layer, packages in enumerate(LAYERS) for package in packages}
 DATA_STAGES = [
-    ("__init__", "problems", "schema", "column_names", "native_prompts", "stages"),
+    ("__init__", "problems", "row_json", "schema", "column_names", "native_prompts", "stages"),
     ("files",),
     ("formats",),
     ("detection",),

@@ -23,12 +23,13 @@ from raylm.data.formats.content import has_value, load_row
 from raylm.data.formats.hashes import hash_conversation
 from raylm.data.formats.images import PLACEHOLDER
 from raylm.data.formats.nested_values import group_paths, keep_paths
-from raylm.data.formats.parse import ParsedRow
 from raylm.data.formats.parse_prompts import choose_prompt_format, parse_prompt_row
+from raylm.data.formats.parsed_row import ParsedRow
 from raylm.data.formats.renaming import get_mapped_columns, get_mapped_names, rename_columns
 from raylm.data.problems import DropReason, RowProblem, as_row_problem
 from raylm.data.prompts import DatasetPrompt, PromptParser, PromptUse, serialize_reward_arguments
-from raylm.data.schema import Message, SpelledFloat, load_json
+from raylm.data.row_json import SpelledFloat, load_json
+from raylm.data.schema import Message
 from raylm.utils.keys import compute_key
 
 _DECODER = json.JSONDecoder(parse_float=SpelledFloat)

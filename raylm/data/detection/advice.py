@@ -25,8 +25,9 @@ from raylm.data.detection.resolve import (
 )
 from raylm.data.files.readers import RENAME_FILE, SHEET_SUFFIXES, TEXT_SUFFIXES, RawRow, format_position
 from raylm.data.formats.content import is_filled, is_frequent, load_row
-from raylm.data.formats.parse import FORMATS, MayOmit, ParsedRow, detect_format, find_content
+from raylm.data.formats.parse import FORMATS, MayOmit, detect_format, find_content
 from raylm.data.formats.parse_prompts import detect_prompt_format
+from raylm.data.formats.parsed_row import ParsedRow
 from raylm.data.formats.renaming import Columns, fold_name, get_mapped_columns, rename_columns
 from raylm.data.problems import LayoutProblem, as_utf8
 from raylm.errors import ColumnsError, DataError, join_names

@@ -7,7 +7,7 @@ from raylm.data.detection.rows import parse_text
 from raylm.data.files.readers import SHEET_SUFFIXES, format_position
 from raylm.data.files.workbooks import CHOOSE_HIDDEN_ROWS, SKIP_HIDDEN_ROWS
 from raylm.data.problems import OpenChoice
-from raylm.data.schema import MISSING_MARK, PYTHON_MARK
+from raylm.data.row_json import MISSING_MARK, PYTHON_MARK
 from raylm.errors import DataError
 from raylm.storage.filesystem import get_suffix
 

@@ -45,7 +45,8 @@ from raylm.data.formats.images import (
     locate_message_images,
 )
 from raylm.data.formats.nested_values import has_column
-from raylm.data.formats.parse import MayOmit, ParsedRow, check_format, find_content
+from raylm.data.formats.parse import MayOmit, check_format, find_content
+from raylm.data.formats.parsed_row import ParsedRow
 from raylm.data.formats.renaming import (
     IMAGE_KEYS,
     PROMPT_SOURCE_KEYS,

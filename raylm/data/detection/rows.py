@@ -14,12 +14,13 @@ from raylm.data.detection.resolve import (
 )
 from raylm.data.files.readers import RawRow, format_position, name_row, read_rows
 from raylm.data.formats.content import load_row
-from raylm.data.formats.parse import ParsedRow, choose_format, parse_row
+from raylm.data.formats.parse import choose_format, parse_row
+from raylm.data.formats.parsed_row import ParsedRow
 from raylm.data.formats.preference_pairs import classify_row
 from raylm.data.formats.reasoning import split_reasoning
 from raylm.data.formats.unclear_answers import check_answers
 from raylm.data.problems import DropReason, RowProblem, UnusedRow, as_row_problem, list_bad_rows
-from raylm.data.schema import PROBLEM_MARK
+from raylm.data.row_json import PROBLEM_MARK
 from raylm.errors import DataError
 
 

@@ -14,8 +14,8 @@ from raylm.data.files.documents import hash_block, hash_blocks
 from raylm.data.files.readers import RawRow, format_position
 from raylm.data.formats.content import load_row
 from raylm.data.formats.images import locate_image
-from raylm.data.formats.parse import ParsedRow
 from raylm.data.formats.parse_prompts import choose_prompt_format, parse_prompt_row
+from raylm.data.formats.parsed_row import ParsedRow
 from raylm.data.formats.renaming import rename_columns
 from raylm.data.problems import RowProblem
 from raylm.data.schema import IGNORE_INDEX

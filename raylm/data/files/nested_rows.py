@@ -7,7 +7,8 @@ from typing import Any
 
 from raylm.data.column_names import PROMPT, read_name
 from raylm.data.problems import RowProblem
-from raylm.data.schema import dump_json, parse_if_json
+from raylm.data.row_json import dump_json
+from raylm.data.schema import parse_if_json
 from raylm.errors import join_names
 from raylm.storage.json_rows import USE_LIST
 

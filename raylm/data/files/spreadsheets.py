@@ -10,7 +10,7 @@ from typing import TextIO
 from raylm.data.column_names import read_name
 from raylm.data.files.unclear_cells import NULL_WORDS, CellReader
 from raylm.data.problems import RowProblem
-from raylm.data.schema import PROBLEM_MARK
+from raylm.data.row_json import PROBLEM_MARK
 from raylm.storage.csv_rows import read_lines, split_cells
 from raylm.storage.text import TextError
 

@@ -28,7 +28,8 @@ import numpy as np
 from pydantic import JsonValue
 
 from raylm.data.problems import RowProblem, as_utf8
-from raylm.data.schema import SpelledFloat, dump_json, format_as_text, parse_if_json
+from raylm.data.row_json import SpelledFloat, dump_json
+from raylm.data.schema import format_as_text, parse_if_json
 
 if TYPE_CHECKING:
     import pyarrow as pa

@@ -12,7 +12,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 
 from raylm.data.column_names import CONTEXT, HISTORY, SYSTEM, TOOLS, read_name
-from raylm.data.schema import MISSING_MARK, PROBLEM_MARK, PYTHON_MARK
+from raylm.data.row_json import MISSING_MARK, PROBLEM_MARK, PYTHON_MARK
 from raylm.storage.csv_rows import QuotedCell
 
 _DATABASE_NULLS = frozenset(("NULL", "\\N", "<NA>"))

@@ -22,7 +22,7 @@ from raylm.data.files.sheet_details import (
     read_xlsx_details,
 )
 from raylm.data.problems import RowProblem
-from raylm.data.schema import PROBLEM_MARK
+from raylm.data.row_json import PROBLEM_MARK
 from raylm.errors import first_line, join_names, suggest_name
 from raylm.utils.formatting import format_count
 

@@ -28,18 +28,8 @@ from raylm.data.column_names import (
 )
 from raylm.data.files.unclear_cells import convert_to_json
 from raylm.data.problems import RowProblem
-from raylm.data.schema import (
-    DECODER,
-    MESSAGE_KEYS,
-    ROLE_ALIASES,
-    ROLES,
-    MissingText,
-    UnusableText,
-    format_as_text,
-    load_json,
-    parse_if_json,
-    read_marks,
-)
+from raylm.data.row_json import DECODER, MissingText, UnusableText, load_json, read_marks
+from raylm.data.schema import MESSAGE_KEYS, ROLE_ALIASES, ROLES, format_as_text, parse_if_json
 
 LABEL_COLUMNS = ("label", "kto_tag")
 """Names of columns in which true and false mark good and bad completions."""

@@ -10,7 +10,7 @@ from itertools import islice
 from typing import Any, NamedTuple
 
 from raylm.data.files.documents import hash_block, hash_blocks
-from raylm.data.formats.parse import ParsedRow
+from raylm.data.formats.parsed_row import ParsedRow
 from raylm.data.formats.preferences import build_exchange
 from raylm.data.formats.transcripts import parse_transcript
 

@@ -8,7 +8,7 @@ from typing import Any
 
 from raylm.data.formats.content import parse_container
 from raylm.data.problems import RowProblem
-from raylm.data.schema import UnusableText
+from raylm.data.row_json import UnusableText
 
 EVERY_ITEM = "*"
 

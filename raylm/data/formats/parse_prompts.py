@@ -5,7 +5,8 @@ from dataclasses import replace
 from typing import Any
 
 from raylm.data.formats.content import flatten_texts, has_value
-from raylm.data.formats.parse import ParsedRow, choose_format, detect_format, parse_row
+from raylm.data.formats.parse import choose_format, detect_format, parse_row
+from raylm.data.formats.parsed_row import ParsedRow
 from raylm.data.formats.renaming import IMAGE_KEYS, PROMPT_SOURCE_KEYS, Columns
 from raylm.data.problems import RowProblem
 

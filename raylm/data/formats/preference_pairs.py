@@ -12,7 +12,7 @@ from itertools import cycle
 from typing import Any
 
 from raylm.config.objective import LABELED, PAIRS, SUPERVISED
-from raylm.data.formats.parse import ParsedRow
+from raylm.data.formats.parsed_row import ParsedRow
 from raylm.data.formats.preferences import mask_assistant_turns
 from raylm.data.problems import DropReason, RowProblem, UnusedRow
 from raylm.data.schema import Message

@@ -10,7 +10,8 @@ from raylm.data.formats.content import format_completion, has_value, is_messages
 from raylm.data.formats.images import PLACEHOLDER
 from raylm.data.formats.nested_values import find_column, has_column, list_prefixes, lists_items, read_column
 from raylm.data.problems import LayoutProblem, RowProblem, as_utf8
-from raylm.data.schema import MESSAGE_KEYS, MissingText, WrongType, describe_type, format_as_text, parse_if_json
+from raylm.data.row_json import MissingText
+from raylm.data.schema import MESSAGE_KEYS, WrongType, describe_type, format_as_text, parse_if_json
 
 Columns = Mapping[str, str | tuple[str, ...]]
 """Key in the format -> column in the data, or columns that are joined. An empty list leaves out the column that

@@ -15,7 +15,8 @@ from typing import Any
 from pydantic import JsonValue
 
 from raylm.data.problems import DropReason, RowProblem, UnusedRow
-from raylm.data.schema import DECODER, MESSAGE_LISTS, Message, Tool, parse_if_json, parse_tool_calls, parse_tools
+from raylm.data.row_json import DECODER
+from raylm.data.schema import MESSAGE_LISTS, Message, Tool, parse_if_json, parse_tool_calls, parse_tools
 
 _TOOL_LIST = re.compile(r"<tools>\s*([\[{].*?|null|None)\s*</tools>", re.DOTALL)
 _SYNTAX_INSTRUCTIONS = re.compile(

@@ -3,9 +3,10 @@
 from collections.abc import Mapping
 from typing import Any
 
-from raylm.data.formats.parse import ParsedRow
+from raylm.data.formats.parsed_row import ParsedRow
 from raylm.data.problems import OpenChoice
-from raylm.data.schema import MESSAGE_LISTS, MissingText, PythonText
+from raylm.data.row_json import MissingText, PythonText
+from raylm.data.schema import MESSAGE_LISTS
 from raylm.utils.formatting import shorten_text
 
 _MAX_SHOWN_CHARS = 60

@@ -16,11 +16,11 @@ from raylm.data.detection.rows import check_columns, iterate_file, parse_text
 from raylm.data.files.readers import LINES
 from raylm.data.formats.content import load_row
 from raylm.data.formats.images import as_content_parts, locate_image
-from raylm.data.formats.parse import ParsedRow
+from raylm.data.formats.parsed_row import ParsedRow
 from raylm.data.formats.preference_pairs import classify_row, select_pair
 from raylm.data.formats.renaming import find_own_names, fold_name, rename_columns
 from raylm.data.prompts import PromptUse
-from raylm.data.schema import MissingText, dump_json
+from raylm.data.row_json import MissingText, dump_json
 from raylm.errors import DataError
 from raylm.storage.locks import work_folder
 from raylm.storage.urls import hide_secrets

@@ -34,7 +34,8 @@ from raylm.data.files.table_rows import (
 from raylm.data.formats.images import locate_image
 from raylm.data.formats.renaming import IMAGE_KEYS, Columns, fold_name, get_mapped_columns
 from raylm.data.problems import RowProblem
-from raylm.data.schema import IMAGE_PART_KEYS, dump_json, parse_if_json
+from raylm.data.row_json import dump_json
+from raylm.data.schema import IMAGE_PART_KEYS, parse_if_json
 
 if TYPE_CHECKING:
     import datasets

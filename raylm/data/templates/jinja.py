@@ -6,7 +6,8 @@ from functools import lru_cache, partial
 from typing import Any
 
 from raylm.data.problems import RowProblem
-from raylm.data.schema import IMAGE_MARK, Message, Tool, dump_json
+from raylm.data.row_json import dump_json
+from raylm.data.schema import IMAGE_MARK, Message, Tool
 from raylm.data.templates.sandbox import add_shortcuts
 from raylm.errors import ModelError, first_line
 from raylm.models.template_defaults import remove_default_system

@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 from itertools import chain, pairwise
 from typing import Any
 
-from raylm.data.formats.parse import ParsedRow
+from raylm.data.formats.parsed_row import ParsedRow
 from raylm.data.formats.reasoning import split_reasoning
 from raylm.data.formats.segments import Rendering, Segment, count_chars, slice_segments
 from raylm.data.problems import RowProblem

@@ -13,7 +13,7 @@ from raylm.config.data import DataConfig
 from raylm.config.objective import PROMPTS
 from raylm.data.detection.resolve import SourceFile
 from raylm.data.formats.hashes import SplitHashes, hash_conversation
-from raylm.data.formats.parse import describe_column
+from raylm.data.formats.parsed_row import describe_column
 from raylm.data.formats.renaming import fold_name
 from raylm.data.problems import DropReason, RowProblem, UnusedRow, as_row_problem
 from raylm.data.prompts import DatasetPrompt, PromptOptions, PromptParser, serialize_reward_arguments

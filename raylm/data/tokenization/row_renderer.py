@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 from raylm.config.data import DataConfig
 from raylm.data.detection.resolve import SourceFile
 from raylm.data.formats.images import ImageTokenExpander
-from raylm.data.formats.parse import ParsedRow
+from raylm.data.formats.parsed_row import ParsedRow
 from raylm.data.formats.preference_pairs import RowConversations
 from raylm.data.formats.preferences import build_exchange
 from raylm.data.formats.reasoning import split_reasoning

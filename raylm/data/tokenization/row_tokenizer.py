@@ -17,7 +17,7 @@ from raylm.data.detection.resolve import SourceFile
 from raylm.data.detection.rows import parse_text
 from raylm.data.formats.hashes import SplitHashes, hash_row
 from raylm.data.formats.images import ImageTokenExpander
-from raylm.data.formats.parse import ParsedRow
+from raylm.data.formats.parsed_row import ParsedRow
 from raylm.data.formats.preference_pairs import RowConversations, build_row_conversations
 from raylm.data.formats.segments import Rendering, Segment
 from raylm.data.problems import OMITTED_TURNS, DropReason, RowProblem, UnusedRow, as_row_problem, as_utf8

@@ -21,7 +21,8 @@ from raylm.data.formats.images import PLACEHOLDER, describe_image, inspect_image
 from raylm.data.formats.reasoning import split_reasoning
 from raylm.data.problems import RowProblem, as_row_problem, list_bad_rows
 from raylm.data.prompts import NO_REWARDS, PromptParser, PromptUse, format_answer, serialize_reward_arguments
-from raylm.data.schema import IMAGE_MARK, Message, UnusableText, load_json, starts_with_markup, strip_markup_ends
+from raylm.data.row_json import UnusableText, load_json
+from raylm.data.schema import IMAGE_MARK, Message, starts_with_markup, strip_markup_ends
 from raylm.errors import ConfigError, DataError, first_line, join_names, suggest_name
 from raylm.inference.backends.protocol import add_system_prompt
 from raylm.storage.filesystem import format_path, get_scheme, get_suffix

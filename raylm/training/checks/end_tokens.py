@@ -16,7 +16,7 @@ from raylm.config.shared import ModelConfig
 from raylm.config.train import TrainConfig
 from raylm.data.dataset import FileDataset
 from raylm.data.detection.rows import parse_raw_row
-from raylm.data.formats.parse import ParsedRow
+from raylm.data.formats.parsed_row import ParsedRow
 from raylm.data.formats.preference_pairs import RowConversations, build_row_conversations
 from raylm.data.templates.resolve import (
     AUTO,

@@ -14,7 +14,7 @@ from raylm.data.detection.rows import check_columns, read_first_rows
 from raylm.data.files.readers import SHEET_SUFFIXES, read_rows
 from raylm.data.formats.content import has_value, is_filled, is_messages
 from raylm.data.formats.nested_values import has_column
-from raylm.data.formats.parse import ParsedRow
+from raylm.data.formats.parsed_row import ParsedRow
 from raylm.data.formats.preference_pairs import classify_row
 from raylm.data.formats.renaming import (
     COMPLETION_KEYS,

@@ -114,7 +114,7 @@ def _has_hidden_rows(path: Path, layout: FileLayout) -> bool:
 def _find_unclear_cells(path: Path, layout_json: str) -> list[str]:
     """Returns the settings that would change any cell. The preview tells whether the columns' roles require them."""
     from raylm.data.files.readers import SHEET_SUFFIXES, read_rows
-    from raylm.data.schema import MISSING_MARK, PYTHON_MARK
+    from raylm.data.row_json import MISSING_MARK, PYTHON_MARK
 
     if path.suffix not in SHEET_SUFFIXES:
         return []

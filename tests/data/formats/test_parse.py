@@ -4,7 +4,8 @@ from typing import Any
 import pytest
 
 from raylm.data.files.readers import LMFLOW_TYPES
-from raylm.data.formats.parse import FORMATS, ParsedRow, parse_row
+from raylm.data.formats.parse import FORMATS, parse_row
+from raylm.data.formats.parsed_row import ParsedRow
 from raylm.data.problems import RowProblem
 from raylm.data.schema import IMAGE_MARK
 from tests.data.support import bot, call, chat, user
