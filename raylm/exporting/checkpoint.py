@@ -59,7 +59,8 @@ from raylm.runs.checkpoints.state import State, check_weight_shapes
 from raylm.runs.events import ExportProgress, Send, read_start_time
 from raylm.runs.fingerprint import fingerprint_export_inputs
 from raylm.runs.metrics import read_metrics
-from raylm.runs.run_dir import RunDir, dump_used_settings
+from raylm.runs.recording import dump_used_settings
+from raylm.runs.run_dir import RunDir
 from raylm.runs.storage import store_model
 from raylm.runs.untrusted import check_locations, replace_model_trust
 from raylm.storage.locks import work_folder

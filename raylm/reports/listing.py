@@ -9,8 +9,9 @@ from pathlib import Path, PurePath
 from typing import Any
 
 from raylm.config.base import flatten
-from raylm.config.load import load_config, read_yaml
+from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
+from raylm.config.yaml_files import read_yaml
 from raylm.data.snapshots.folders import find_digest
 from raylm.errors import ConfigError, FormatError, ModelError, RunDirError, join_names
 from raylm.models.files.export_record import read_record

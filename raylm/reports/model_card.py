@@ -12,8 +12,8 @@ from typing import Any
 
 from raylm.config.base import flatten_settings, list_object_names
 from raylm.config.deepspeed import find_overridden_settings
-from raylm.config.load import to_yaml
 from raylm.config.train import TrainConfig
+from raylm.config.yaml_files import to_yaml
 from raylm.data.snapshots.folders import find_digest
 from raylm.models.files.folder import sign_card
 from raylm.models.files.hub_snapshot import is_hub_id

@@ -29,16 +29,9 @@ from raylm.runs.checkpoints.layout import list_checkpoints, read_meta, select_be
 from raylm.runs.environment import read_hosts
 from raylm.runs.events import Phase, read_events
 from raylm.runs.metrics import read_metrics
+from raylm.runs.opening import check_run_format
 from raylm.runs.row_log import find_outlier_rows, format_row_names
-from raylm.runs.run_dir import (
-    CONFIG_FILE,
-    EVAL_SUMMARY_FILE,
-    HELD_OUT_FILE,
-    MARKER,
-    SUMMARY_FILE,
-    RunDir,
-    check_run_format,
-)
+from raylm.runs.run_dir import CONFIG_FILE, EVAL_SUMMARY_FILE, HELD_OUT_FILE, MARKER, SUMMARY_FILE, RunDir
 from raylm.runs.storage import open_existing_run
 from raylm.runs.untrusted import read_rollout_table
 from raylm.storage.files import write_atomically

@@ -8,7 +8,8 @@ from contextlib import contextmanager
 
 from raylm.config.train import TrainConfig
 from raylm.errors import RunDirError
-from raylm.runs.run_dir import is_unused, locate_run, name_output
+from raylm.runs.opening import is_unused
+from raylm.runs.run_dir import locate_run, name_output
 from raylm.storage.files import get_user_cache
 from raylm.storage.locks import is_locked, lock_file
 

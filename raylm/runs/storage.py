@@ -18,10 +18,11 @@ from pathlib import Path
 
 from raylm.errors import RunDirError
 from raylm.runs.best import follow_best
+from raylm.runs.deletion import clear_working_copy
 from raylm.runs.events import EVENTS_FILE
 from raylm.runs.outputs import upload_folder
 from raylm.runs.ownership import check_claim, write_as_owner
-from raylm.runs.run_dir import HISTORY_NAMES, MARKER, RunDir, clear_working_copy
+from raylm.runs.run_dir import HISTORY_NAMES, MARKER, RunDir
 from raylm.storage.files import get_user_cache, write_atomically
 from raylm.storage.locks import lock_file, work_folder
 from raylm.storage.paths import AnyPath, copy_file, delete_path, parse_path, read_file_version, to_location

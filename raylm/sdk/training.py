@@ -350,8 +350,8 @@ def export(
         print(raylm.export("runs/mine", "best").export_dir)
     """
     from raylm.runs.checkpoints.layout import check_not_checkpoint, find_checkpoint
+    from raylm.runs.opening import check_run_format
     from raylm.runs.outputs import parse_output
-    from raylm.runs.run_dir import check_run_format
     from raylm.runs.storage import open_existing_run
 
     folder = None if output is None else parse_output(output)

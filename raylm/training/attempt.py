@@ -34,9 +34,11 @@ from raylm.runs.changes import SAME_STEPS
 from raylm.runs.checkpoints.layout import find_newest_checkpoint, read_meta
 from raylm.runs.control import NO_IMPROVEMENT, REQUESTED, TIME_LIMIT
 from raylm.runs.events import Phase, PhaseStart, append_event
+from raylm.runs.opening import begin_run, check_run_dir, open_run_dir
 from raylm.runs.ownership import claim
 from raylm.runs.parents import link_parent, use_links
-from raylm.runs.run_dir import MARKER, RunDir, begin_run, check_run_dir, dump_used_settings, open_run_dir
+from raylm.runs.recording import dump_used_settings
+from raylm.runs.run_dir import MARKER, RunDir
 from raylm.runs.storage import check_ownership
 from raylm.runs.trackers.uploader import has_unsent_metrics
 from raylm.storage.locks import work_folder

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from raylm.cluster.connection import check_address
 from raylm.config.train import TrainConfig
-from raylm.runs.run_dir import check_run_dir
+from raylm.runs.opening import check_run_dir
 from raylm.runs.trackers.uploader import check_trackers
 from raylm.training.resolve import ResolvedRun, resolve, resolve_with_tokenizer
 from raylm.utils.display import is_ray_job

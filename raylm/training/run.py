@@ -17,7 +17,7 @@ from raylm.runs.control import stop_on_signals
 from raylm.runs.events import Activity, Phase, PhaseStart, append_event
 from raylm.runs.kept_rows import keep_rows
 from raylm.runs.naming import claim_output
-from raylm.runs.run_dir import record_locations
+from raylm.runs.recording import record_locations
 from raylm.runs.storage import keep_history_stored
 from raylm.runs.trackers.results import send_model
 from raylm.runs.trackers.uploader import send_metrics

@@ -24,7 +24,8 @@ from raylm.data.snapshots.first_rows import FindReaders
 from raylm.data.snapshots.folders import count_needed_rows, find_digest, has_all_columns, has_rows_of, is_complete
 from raylm.data.snapshots.objects import DataObject, LoadedConfig
 from raylm.errors import CheckpointError
-from raylm.runs.run_dir import RunDir, open_run_dir
+from raylm.runs.opening import open_run_dir
+from raylm.runs.run_dir import RunDir
 from raylm.storage.endpoints import is_named
 from raylm.storage.filesystem import format_path
 from raylm.storage.paths import to_location

@@ -21,7 +21,8 @@ from raylm.optim.registry import is_own_optimizer
 from raylm.runs.attempts import read_attempts
 from raylm.runs.best import BEST, follow_best, link_best
 from raylm.runs.checkpoints.layout import find_checkpoint, find_newest_step, list_checkpoints, remove_checkpoint
-from raylm.runs.run_dir import RunDir, record_locations
+from raylm.runs.recording import record_locations
+from raylm.runs.run_dir import RunDir
 from raylm.runs.trackers.results import send_model
 from raylm.storage.files import write_atomically
 from raylm.storage.filesystem import get_scheme

@@ -4,8 +4,8 @@ from pathlib import Path
 from typing import Any
 
 from raylm.cluster.ray_jobs import make_job_paths_relative
-from raylm.config.load import read_yaml, to_yaml
 from raylm.config.sweep import SchedulerConfig, SearchConfig, SweepConfig
+from raylm.config.yaml_files import read_yaml, to_yaml
 from raylm.storage.files import write_atomically
 from raylm.stored.changes import FORMAT
 from raylm.stored.reader import upgrade

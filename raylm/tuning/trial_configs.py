@@ -14,7 +14,7 @@ from typing import Any
 from raylm.cluster.connection import would_start_ray
 from raylm.cluster.ray_jobs import make_job_paths_relative
 from raylm.config.base import Mark, attach_objects, flatten_settings, read_scalars
-from raylm.config.load import check_key, load_config, read_yaml, update_setting_names
+from raylm.config.load import check_key, load_config, update_setting_names
 from raylm.config.metrics import TASK_SCORE
 from raylm.config.migration import refuse_other_tool
 from raylm.config.names import map_marked
@@ -23,6 +23,7 @@ from raylm.config.search_space import flatten_overrides
 from raylm.config.sweep import LEARNING_RATE_KEY, SweepConfig
 from raylm.config.train import TrainConfig
 from raylm.config.trainer import CheckpointConfig
+from raylm.config.yaml_files import read_yaml
 from raylm.errors import ConfigError, RaylmError, suggest_name
 from raylm.optim.checks import check_optimizer_use
 from raylm.optim.registry import OPTIMIZERS, is_own_optimizer

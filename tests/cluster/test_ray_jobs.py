@@ -20,7 +20,7 @@ from raylm.data.files.listing import fingerprint_file
 from raylm.errors import RunDirError
 from raylm.exporting.save import check_output_folder
 from raylm.runs.attempts import Attempt
-from raylm.runs.run_dir import open_run_dir
+from raylm.runs.opening import open_run_dir
 from raylm.storage.cache import Cache
 from raylm.storage.locks import work_folder
 from tests.trainer.support import make_attempt, make_config

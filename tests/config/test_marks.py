@@ -13,7 +13,7 @@ from raylm.config.names import find_section_class, list_marked
 from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError
 from raylm.runs import changes
-from raylm.runs.run_dir import dump_stored_settings
+from raylm.runs.recording import dump_stored_settings
 from raylm.training.checks.cluster import list_worker_inputs
 from raylm.training.resolve import check_settings, make_inputs_absolute
 from raylm.training.resume.fingerprint import digest_code

@@ -12,7 +12,7 @@ from raylm.exporting.read_back import load_memory_mapped
 from raylm.exporting.save import copy_base_files
 from raylm.models.files.download import fetch_model
 from raylm.models.tokenizer import load_tokenizer
-from raylm.runs.run_dir import delete_model
+from raylm.runs.deletion import delete_model
 from tests.support.fake_hub import serve_hub
 from tests.support.small_updates import LORA, build_bf16_model, train_and_export
 

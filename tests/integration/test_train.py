@@ -18,9 +18,9 @@ import torch
 
 import raylm
 from raylm.errors import CheckpointError, ClusterError, DataError, ModelError, RaylmError
+from raylm.runs.deletion import delete_run
 from raylm.runs.events import read_events
 from raylm.runs.metrics import read_metrics
-from raylm.runs.run_dir import delete_run
 from raylm.training.callbacks import Callback, Run, StepResult
 from tests.support import in_process
 from tests.support.conversations import PAIRS, write_conversations

@@ -18,7 +18,8 @@ from raylm.models.files.folder import list_model_files
 from raylm.reports.model_card import write_model_card
 from raylm.runs.attempts import Attempt, DatasetRecord
 from raylm.runs.checkpoints.layout import CheckpointMeta
-from raylm.runs.run_dir import RunDir, dump_stored_settings
+from raylm.runs.recording import dump_stored_settings
+from raylm.runs.run_dir import RunDir
 from tests.support.tiny_model import build_tiny_model
 
 SETTINGS = {

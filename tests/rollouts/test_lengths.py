@@ -11,7 +11,7 @@ from raylm.config.load import load_config
 from raylm.config.sweep import SweepConfig
 from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError
-from raylm.runs.run_dir import dump_stored_settings
+from raylm.runs.recording import dump_stored_settings
 from raylm.training.data.datasets import make_prompt_options, tokenize_all
 from raylm.training.preflight import check_run
 from raylm.tuning.sweep_dir import SweepDir

@@ -7,7 +7,7 @@ from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.runs.attempts import Attempt
 from raylm.runs.changes import MAY_CHANGE, list_changes, matches
-from raylm.runs.run_dir import dump_used_settings
+from raylm.runs.recording import dump_used_settings
 
 GRPO = {
     "training.method": "full",

@@ -17,9 +17,10 @@ from raylm.runs.checkpoints.layout import CheckpointMeta, find_checkpoint, read_
 from raylm.runs.checkpoints.reader import SavedState
 from raylm.runs.checkpoints.state import TensorRange
 from raylm.runs.checkpoints.writer import CheckpointWriter
+from raylm.runs.deletion import delete_run
 from raylm.runs.outputs import stage_output
 from raylm.runs.ownership import claim
-from raylm.runs.run_dir import MARKER, RunDir, delete_run
+from raylm.runs.run_dir import MARKER, RunDir
 from raylm.runs.storage import check_ownership, restore_history, store_model, upload_history
 from raylm.storage import filesystem
 from raylm.storage.remote_path import Chunks, RemotePath

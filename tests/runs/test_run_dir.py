@@ -11,7 +11,8 @@ from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.errors import RunDirError
 from raylm.runs.control import STOP_FILE
-from raylm.runs.run_dir import RunDir, begin_run, locate_run, open_run_dir
+from raylm.runs.opening import begin_run, open_run_dir
+from raylm.runs.run_dir import RunDir, locate_run
 from raylm.trainer.supervisor import Request
 from tests.support.history import connect
 

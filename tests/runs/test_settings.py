@@ -12,7 +12,7 @@ from raylm.config.sweep import SweepConfig
 from raylm.config.train import TrainConfig
 from raylm.errors import CheckpointError
 from raylm.runs.attempts import Attempt, list_given, read_attempts
-from raylm.runs.run_dir import dump_used_settings
+from raylm.runs.recording import dump_used_settings
 from raylm.sdk.training import read_if_stored
 from raylm.tuning.earlier_trials import EarlierTrials
 from raylm.tuning.sweep_dir import MARKER, SweepDir

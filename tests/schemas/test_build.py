@@ -13,8 +13,9 @@ from referencing import Registry, Resource
 
 from raylm.cli import main
 from raylm.config.base import read_scalars
-from raylm.config.load import UniqueKeyLoader, dump_yaml, load_config
+from raylm.config.load import dump_yaml, load_config
 from raylm.config.reference import COMMAND_CONFIGS
+from raylm.config.yaml_files import UniqueKeyLoader
 from raylm.errors import ConfigError
 from raylm.schemas import list_schemas, locate_schema
 from raylm.schemas.build import build_schemas

@@ -16,7 +16,7 @@ from raylm.runs.checkpoints.layout import CheckpointMeta, find_checkpoint, read_
 from raylm.runs.checkpoints.reader import SavedState
 from raylm.runs.checkpoints.state import TensorRange
 from raylm.runs.checkpoints.writer import CheckpointWriter
-from raylm.runs.run_dir import delete_run
+from raylm.runs.deletion import delete_run
 from raylm.serving.lora.store import AdapterStore
 from raylm.storage.paths import (
     AnyPath,

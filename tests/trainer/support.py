@@ -24,7 +24,8 @@ from raylm.runs.attempts import Attempt
 from raylm.runs.checkpoints.layout import list_checkpoints, read_meta
 from raylm.runs.checkpoints.reader import SavedState
 from raylm.runs.checkpoints.state import TensorRange
-from raylm.runs.run_dir import MARKER, RunDir, dump_used_settings
+from raylm.runs.recording import dump_used_settings
+from raylm.runs.run_dir import MARKER, RunDir
 from raylm.storage.cache import Cache
 from raylm.trainer.job import Report, WorkerJob
 from raylm.trainer.main import train_worker

@@ -17,7 +17,10 @@ from raylm.data.snapshots.objects import load_with_objects
 from raylm.errors import CheckpointError, DataError, RunDirError
 from raylm.runs.attempts import Attempt, append_attempt, read_attempts
 from raylm.runs.checkpoints.layout import META_FILE, CheckpointMeta
-from raylm.runs.run_dir import MARKER, RunDir, begin_run, delete_run, dump_used_settings, open_run_dir
+from raylm.runs.deletion import delete_run
+from raylm.runs.opening import begin_run, open_run_dir
+from raylm.runs.recording import dump_used_settings
+from raylm.runs.run_dir import MARKER, RunDir
 from raylm.storage.locks import lock_file
 from raylm.training.resolve import make_paths_absolute
 from raylm.training.snapshots import snapshot_into_run

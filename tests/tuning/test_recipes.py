@@ -4,8 +4,9 @@ from pathlib import Path
 
 import pytest
 
-from raylm.config.load import load_config, to_yaml
+from raylm.config.load import load_config
 from raylm.config.sweep import SweepConfig
+from raylm.config.yaml_files import to_yaml
 from raylm.optim.registry import OPTIMIZERS
 from raylm.training.resolve import resolve
 from raylm.tuning.datasets import SweepData

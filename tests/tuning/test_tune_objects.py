@@ -15,8 +15,9 @@ from ray.tune.search import BasicVariantGenerator, ConcurrencyLimiter
 from ray.tune.search.optuna import OptunaSearch
 
 import raylm
-from raylm.config.load import load_config, to_yaml
+from raylm.config.load import load_config
 from raylm.config.sweep import SweepConfig
+from raylm.config.yaml_files import to_yaml
 from raylm.data.snapshots.objects import load_with_objects
 from raylm.errors import ConfigError
 from raylm.tuning.space import sample_point

@@ -4,8 +4,9 @@ import time
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 
-from raylm.config.load import dump_yaml, load_config, read_yaml
+from raylm.config.load import dump_yaml, load_config
 from raylm.config.train import TrainConfig
+from raylm.config.yaml_files import read_yaml
 from raylm.runs.attempts import Attempt, DatasetRecord, append_attempt
 from raylm.runs.events import (
     Phase,

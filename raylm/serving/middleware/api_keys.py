@@ -164,7 +164,7 @@ def _describe_first_error(error: ValidationError) -> str:
 def _read_yaml_list(file: str) -> list[JsonValue]:
     import yaml
 
-    from raylm.config.load import UniqueKeyLoader
+    from raylm.config.yaml_files import UniqueKeyLoader
 
     try:
         entries = yaml.load(_read_text(file), Loader=UniqueKeyLoader)  # noqa: S506  (a SafeLoader)

@@ -20,7 +20,9 @@ from raylm.runs.checkpoints.layout import (
     read_meta,
 )
 from raylm.runs.metrics import read_metrics
-from raylm.runs.run_dir import RunDir, describe_existing_result, dump_stored_settings
+from raylm.runs.opening import describe_existing_result
+from raylm.runs.recording import dump_stored_settings
+from raylm.runs.run_dir import RunDir
 from raylm.runs.storage import restore_history
 from raylm.runs.untrusted import check_locations
 from raylm.storage.filesystem import format_path, get_scheme, join_url

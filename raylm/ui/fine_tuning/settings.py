@@ -9,9 +9,10 @@ from pathlib import Path
 from pydantic import JsonValue
 
 from raylm.config.data import SHEET_CHOICES
-from raylm.config.load import load_config, to_yaml
+from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.config.ui import UiConfig
+from raylm.config.yaml_files import to_yaml
 from raylm.errors import ConfigError, DataError, RaylmError, join_names, suggest_name
 from raylm.optim.checks import check_optimizer_use
 from raylm.optim.registry import OPTIMIZERS

@@ -13,7 +13,8 @@ from typing import Any
 
 from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
-from raylm.runs.run_dir import RunDir, begin_run, open_run_dir
+from raylm.runs.opening import begin_run, open_run_dir
+from raylm.runs.run_dir import RunDir
 from raylm.training.supervisor import RunSupervisor
 from tests.support.history import write_metrics
 from tests.support.waiting import wait_until

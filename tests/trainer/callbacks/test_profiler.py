@@ -8,7 +8,8 @@ import pytest
 import torch
 
 from raylm.runs.checkpoints.layout import list_checkpoints
-from raylm.runs.run_dir import TRACES_FOLDER, delete_run
+from raylm.runs.deletion import delete_run
+from raylm.runs.run_dir import TRACES_FOLDER
 from raylm.training.callbacks import Callback, Run
 from tests.trainer.support import Rows, make_config, run_in_process
 

@@ -10,7 +10,7 @@ from raylm.config.load import load_config
 from raylm.config.objective import OBJECTIVES, ObjectiveConfig
 from raylm.config.train import TrainConfig
 from raylm.runs.attempts import Attempt
-from raylm.runs.run_dir import dump_stored_settings
+from raylm.runs.recording import dump_stored_settings
 from raylm.training.data.steps import (
     choose_steps,
     describe_choice,

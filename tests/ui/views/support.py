@@ -13,7 +13,8 @@ from raylm.models.resolved import Ancestor, ResolvedModel
 from raylm.runs.attempts import Attempt, append_attempt
 from raylm.runs.best import link_best
 from raylm.runs.events import read_start_time
-from raylm.runs.run_dir import RunDir, dump_used_settings
+from raylm.runs.recording import dump_used_settings
+from raylm.runs.run_dir import RunDir
 from raylm.trainer.supervisor import TrialReport
 from raylm.tuning.sweep_dir import MARKER, SWEEP_FILE
 from raylm.tuning.trials import Trial, locate_trial, write_trial
