@@ -8,8 +8,10 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
 _MAX_NAMES = 20
-USER_CODE_NOTE = "Raised by your"
-"""Starts the note that marks an exception as coming from the user's own code."""
+
+
+class UserCodeNote(str):
+    """A note that marks an exception as coming from the user's own code."""
 
 
 def join_names(names: Iterable[str]) -> str:
@@ -133,6 +135,10 @@ class ColumnsError(DataError):
     """The `columns` setting that the remedy suggests. May be empty."""
 
 
+class LongRowsError(DataError):
+    """More than a few rows are longer than the limit that `max_seq_len=auto` chose."""
+
+
 class LateDataError(DataError):
     """Unusable data turned up mid-training. Raised on all ranks together, after saving the completed steps."""
 
@@ -154,6 +160,18 @@ class UnfitPrecisionError(ModelError):
 
 class NotExportedError(ModelError):
     """A run has checkpoints, but no exported model."""
+
+
+class CustomCodeError(ModelError):
+    """The model needs its own code, which the user hasn't allowed."""
+
+
+class EngineMemoryError(ModelError):
+    """vLLM doesn't have enough memory for the model and its KV cache."""
+
+
+class EngineLoraError(ModelError):
+    """vLLM can't run the model with an adapter."""
 
 
 class MissingVllmError(ModelError):

@@ -10,6 +10,10 @@ from raylm.errors import RaylmError, join_names
 DROPPED_THINKING = "an assistant turn's thinking"
 OMITTED_TURNS = "assistant turns beyond data.max_seq_len"
 BARE_ROWS = "these rows are bare text: name their columns prompt and response, without a format"
+LITERAL_CONTROL_TOKENS = (
+    "Control tokens in texts stay text unless allow_special_tokens=true. Servers hide control "
+    "tokens, so add tags that answers should show with `raylm vocab extend --tokens`, not --special."
+)
 
 
 class DropReason(StrEnum):
@@ -55,6 +59,10 @@ class LayoutProblem(RowProblem):
 
 class UnusedContent(RowProblem):
     """A row with content in a column that its detected format ignores."""
+
+
+class TemplateRejection(RowProblem):
+    """A conversation that the chat template refuses."""
 
 
 class OpenChoice(RowProblem):

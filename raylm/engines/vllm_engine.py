@@ -19,7 +19,7 @@ from raylm.engines.installation import explain_missing_vllm
 from raylm.engines.precision import choose_inference_precision
 from raylm.engines.tokenizer import make_tokenizer_options
 from raylm.engines.tool_parsers import find_tokenizer_folder
-from raylm.engines.vllm_errors import find_start_error
+from raylm.engines.vllm_errors import explain_start_error, find_start_error
 from raylm.errors import ConfigError, MissingVllmError, ModelError, suggest_name
 from raylm.models.files.download import ONLY_PICKLE, fetch_model
 from raylm.models.files.folder import read_config_json
@@ -307,7 +307,7 @@ def load_engine(
     except (ValueError, RuntimeError, OSError) as error:
         unknown = explain_unknown_type(folder, read_config_json(files), error)
         reason = (asynchronous and find_start_error()) or _extract_reason(error)
-        raise unknown or ModelError(folder, f"vLLM cannot load it: {reason}") from None
+        raise unknown or explain_start_error(folder, reason) from None
 
 
 def make_sampling_params(

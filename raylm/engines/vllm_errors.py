@@ -3,6 +3,8 @@
 import re
 from pathlib import Path
 
+from raylm.errors import EngineLoraError, EngineMemoryError, ModelError
+
 _ENGINE_ERROR = re.compile(r"^\((?:EngineCore|Worker)[^)]*\) ERROR [^\]]*\] ([\w.]*(?:Error|Exception)\b.*)$", re.M)
 
 
@@ -40,6 +42,16 @@ def find_start_error() -> str:
     """Returns the first error that the engine's processes logged, if any. vLLM only raises "See root cause above"."""
     match = _ENGINE_ERROR.search(read_engine_output(1))
     return match[1].strip() if match else ""
+
+
+def explain_start_error(model: str, reason: str) -> ModelError:
+    """Returns the error for an engine that didn't start. Only vLLM's message tells the reasons apart."""
+    if "support LoRA" in reason:
+        return EngineLoraError(model, f"vLLM cannot load it: {reason}")
+    if "memory" in reason.lower():
+        problem, separator, advice = reason.partition(" Try ")
+        return EngineMemoryError(model, f"vLLM cannot load it: {problem}", f"{separator}{advice}".lstrip())
+    return ModelError(model, f"vLLM cannot load it: {reason}")
 
 
 def read_engine_output(descriptor: int) -> str:

@@ -19,7 +19,6 @@ from raylm.data.templates.resolve import AUTO, PLAIN
 from raylm.errors import ConfigError, DataError
 from raylm.models.files.export_record import ExportRecord
 from raylm.storage.filesystem import get_scheme, get_suffix
-from raylm.storage.text import describe_undecoded
 from raylm.utils.formatting import format_labeled
 
 logger = logging.getLogger(__name__)
@@ -77,7 +76,7 @@ def check_text_files(dataset: FileDataset) -> None:
     local_rows = ((local.files[number], raw) for number, raw in local.read_searched_rows())
     remote_rows = ((file, raw) for file in remote for raw in read_first_raw_rows(file))
     for file, raw in chain(local_rows, remote_rows):
-        if raw.index < 0 or raw.problem == describe_undecoded():
+        if raw.index < 0 or raw.undecoded:
             raise DataError(format_position(file.path, raw.index, raw.line), raw.problem)
 
 

@@ -15,7 +15,7 @@ import torch
 from torch.overrides import TorchFunctionMode
 
 from raylm.config.shared import ModelConfig
-from raylm.errors import TORCHVISION, ModelError, first_line
+from raylm.errors import TORCHVISION, CustomCodeError, ModelError, first_line
 from raylm.models.attention.packed import AttentionTraits, resolve_attention
 from raylm.models.attention.state_space import prepare_mixers
 from raylm.models.attention.support import find_unsupported_attention, get_attention_dropout
@@ -424,7 +424,8 @@ def _load_language_model(config: ModelConfig, hf_config: "PreTrainedConfig", **o
 
 
 def _make_load_error(path: str, error: Exception, setting: str = "model.path") -> ModelError:
-    return ModelError(path, f"cannot be loaded: {first_line(error)}", f"Check {setting}.")
+    kind = CustomCodeError if "custom code" in first_line(error) else ModelError  # Transformers has no class for it
+    return kind(path, f"cannot be loaded: {first_line(error)}", f"Check {setting}.")
 
 
 def _from_pretrained(

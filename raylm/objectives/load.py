@@ -15,7 +15,7 @@ import torch
 from raylm.config.shared import ModelConfig
 from raylm.config.train import TrainConfig
 from raylm.data.tokenization.source import TokenizerSource
-from raylm.errors import ModelError, join_names
+from raylm.errors import CustomCodeError, ModelError, join_names
 from raylm.models.classes import check_decoder_only
 from raylm.models.files.export_record import find_model_record
 from raylm.models.files.folder import has_score_head, resolve_model_folder
@@ -231,11 +231,9 @@ def _load_config(use: ModelUse) -> "PretrainedConfig":
     """Calls `load_model_config`. Its errors name the role's settings instead of the `model` section."""
     try:
         return load_model_config(use.config, setting=use.role.path_setting)
-    except ModelError as error:
-        if "custom code" not in error.problem:  # quoted from Transformers
-            raise
+    except CustomCodeError as error:
         remedy = f"If you trust its authors, set {use.role.trust_setting}. Older models need converting: {CODE_GUIDE}."
-        raise ModelError(error.where, error.problem, remedy) from None
+        raise CustomCodeError(error.where, error.problem, remedy) from None
 
 
 def _check_head(use: ModelUse, model_config: "PretrainedConfig") -> None:

@@ -7,7 +7,7 @@ from torch import Tensor
 
 from raylm.config.trainer import LossConfig
 from raylm.data.batching.batch import PackedBatch
-from raylm.errors import USER_CODE_NOTE, ConfigError
+from raylm.errors import ConfigError, UserCodeNote
 from raylm.models.structure import get_output_layer
 from raylm.objectives.base import select_labeled
 from raylm.objectives.cross_entropy import compute_token_log_probs, next_token_loss
@@ -61,7 +61,7 @@ class CustomLoss(SftObjective):
         try:
             losses = self._function(log_probs)
         except Exception as error:
-            error.add_note(f"{USER_CODE_NOTE} objective.function.")
+            error.add_note(UserCodeNote("Raised by your objective.function."))
             raise
         if getattr(losses, "shape", None) != log_probs.shape:
             problem = f"{self._path} returned {getattr(losses, 'shape', losses)!r} for {len(labels)} log-probabilities."

@@ -380,7 +380,7 @@ def suggest_built_in(name: str) -> Iterator[None]:
         yield
     except ConfigError as error:
         built_in = _find_built_in(re.split(r"[:.]", remove_fingerprint(name))[-1])
-        if is_own_optimizer(name) and built_in and "optimizer=" not in error.remedy:
+        if is_own_optimizer(name) and built_in and not error.overrides:
             error.replace_remedy(f"Set optimizer={built_in} to use the built-in version. {error.remedy}".strip())
         raise
 

@@ -36,7 +36,7 @@ from raylm.engines.vllm_engine import (
     make_model_options,
 )
 from raylm.engines.weight_transfer import init_weight_transfer, transfer_weights
-from raylm.errors import ModelError, explain_non_finite
+from raylm.errors import EngineLoraError, EngineMemoryError, explain_non_finite
 from raylm.rollouts.adapter_sync import AdapterVersions, ServableAdapter, find_servable_adapter
 from raylm.rollouts.agents.protocol import SEED_BITS, AgentOutcome, Seeds
 from raylm.rollouts.agents.runner import AgentRunner
@@ -356,14 +356,14 @@ class RolloutEngine:
                 options=make_model_options(config.model, options),
                 asynchronous=True,
             )
-        except ModelError as error:
-            if adapter and "support LoRA" in error.problem:
-                raise ModelError(error.where, error.problem, "Set rollout.engine.enable_lora=false.") from None
-            if "memory" not in error.problem.lower():
-                raise
-            problem = error.problem.partition(" Try ")[0]  # vLLM's advice names settings that we reserve
+        except EngineLoraError as error:
+            error.replace_remedy("Set rollout.engine.enable_lora=false.")
+            raise
+        except EngineMemoryError as error:  # vLLM's advice names settings that we reserve
             remedy = "Lower rollout.max_tokens or max_seq_len, or use a smaller model."
-            raise ModelError("rollout.engine", problem, f"{remedy} {_GPU_REMEDY}" if use_gpu else remedy) from None
+            error.where = "rollout.engine"
+            error.replace_remedy(f"{remedy} {_GPU_REMEDY}" if use_gpu else remedy)
+            raise
         if adapter:
             self._adapters = AdapterVersions(engine, adapter)
         return engine

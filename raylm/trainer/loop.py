@@ -7,7 +7,7 @@ from contextlib import ExitStack, contextmanager
 import torch
 
 from raylm.data.batching.batch import PackedBatch
-from raylm.errors import USER_CODE_NOTE, LateDataError, UnscoredError
+from raylm.errors import LateDataError, UnscoredError, UserCodeNote
 from raylm.optim.schedules import compute_learning_rate_factor
 from raylm.trainer.callbacks.base import Callback, Run, StepResult, get_step_seed
 from raylm.trainer.step import LOWER_LEARNING_RATE, StepOutput, train_step
@@ -146,7 +146,7 @@ def _call(method: Callable[..., None], run: Run, *arguments: StepResult) -> None
     try:
         method(run, *arguments)
     except Exception as error:
-        error.add_note(f"{USER_CODE_NOTE} callback {method.__qualname__}.")
+        error.add_note(UserCodeNote(f"Raised by your callback {method.__qualname__}."))
         raise
 
 

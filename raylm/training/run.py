@@ -3,7 +3,7 @@
 import logging
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import replace
 
 from raylm.cluster.launchers import check_launcher
@@ -42,7 +42,7 @@ from raylm.training.preflight import check_destination, check_run
 from raylm.training.resolve import ResolvedRun, resolve, resolve_with_tokenizer
 from raylm.training.restarts import Failure, find_restart
 from raylm.training.result import TrainResult, report_finished_run, report_run
-from raylm.training.resume.point import name_output_in_advice
+from raylm.training.resume.point import name_chosen_output
 from raylm.training.snapshots import snapshot_into_run
 from raylm.training.supervisor import RunSupervisor, open_supervisor
 from raylm.utils.activity import listen_to_activity
@@ -64,7 +64,7 @@ def run_training(loaded: LoadedConfig[TrainConfig], *, owns_process: bool = Fals
         in_process = owns_process and fits_in_process(resolved.config)
         with (
             start_ray_and_import(resolved.config, in_process=in_process, owns_process=owns_process),
-            name_output_in_advice(resolved.config),
+            name_chosen_output(resolved.config) if loaded.config.run.output == "auto" else nullcontext(),
             open_run(resolve_with_tokenizer(resolved), start_time=start_time) as run,
             watch_run(run.dir.path),
         ):

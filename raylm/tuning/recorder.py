@@ -25,7 +25,7 @@ from raylm.runs.events import read_events
 from raylm.runs.run_dir import RunDir
 from raylm.runs.storage import upload_history
 from raylm.runs.trackers.uploader import Uploader, join_uploaders, start_uploaders
-from raylm.training.launch.failures import describe_lost_workers, find_first_step_crash, is_storage_fault
+from raylm.training.launch.failures import describe_lost_workers, find_first_step_crash, is_disk_full
 from raylm.training.launch.ray_train import free_placement_group
 from raylm.tuning.results import prune_trials
 from raylm.tuning.search import count_trials
@@ -39,7 +39,7 @@ from raylm.version import __version__
 
 logger = logging.getLogger(__name__)
 
-_INSTEAD_OF_RESUME = " In a sweep, use --resume --retry-failed instead, or start a new one to change a setting."
+_HOW_TO_RETRY = "In a sweep, retry with --resume --retry-failed, or start a new one to change a setting."
 _ACTOR_START_S = 60
 """Seconds to wait, once the budget is spent, for an actor to start and replay its trial's stored reports."""
 _MAX_FAILURES = 8
@@ -200,7 +200,8 @@ class TrialRecorder(JsonLoggerCallback):
             trial.max_failures = trial.num_failures + self.cluster.max_failures
         attempts = read_attempts(run.path)
         starts_from_zero = bool(attempts) and attempts[-1].first_step == 0  # each restart is an attempt
-        if is_storage_fault(cause := getattr(error, "cause", error)):
+        cause = getattr(error, "cause", error)
+        if isinstance(cause, RunDirError) or is_disk_full(cause):  # says nothing about the trial's settings
             remedy = f"To continue the sweep: raylm sweep --resume {quote_argument(self.configs.dir)}"
             self.storage_fault = RunDirError(f"trial {int(str(trial))} is unfinished", str(cause), remedy)
             self.interrupt()
@@ -208,7 +209,7 @@ class TrialRecorder(JsonLoggerCallback):
             self._reasons[trial] = f"it diverged at {cause.where}: {cause.problem}"
             self.trials[int(str(trial))].has_diverged = True
         elif isinstance(cause, RaylmError):
-            self._reasons[trial] = str(cause) + (_INSTEAD_OF_RESUME if "resume=" in cause.remedy else "")
+            self._reasons[trial] = f"{cause} {_HOW_TO_RETRY}" if cause.remedy else str(cause)
         elif starts_from_zero and (crash := find_first_step_crash({0: cause}, run)):
             self._reasons[trial] = f"{crash} For settings that may help, try this trial with `raylm train`."
         else:

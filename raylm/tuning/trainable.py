@@ -21,7 +21,7 @@ from ray.tune import Trainable
 
 from raylm.cluster.connection import WORKER_ENVIRONMENT, quiet_ray
 from raylm.console.worker_log import set_up_worker_logging
-from raylm.errors import ClusterError, DivergenceError, RaylmError, TrainingError
+from raylm.errors import ClusterError, DivergenceError, RaylmError, RunDirError, TrainingError
 from raylm.runs.attempts import read_attempts
 from raylm.runs.checkpoints.layout import find_newest_step
 from raylm.runs.control import REQUESTED, STOP_FILE
@@ -32,7 +32,7 @@ from raylm.trainer.job import Resources, WorkerResult
 from raylm.trainer.supervisor import Decision, ScoreReport
 from raylm.training.attempt import OpenRun, begin_attempt, open_run
 from raylm.training.checks.cluster import check_device
-from raylm.training.launch.failures import find_non_retryable_error, record_failure
+from raylm.training.launch.failures import find_non_retryable_error, is_disk_full, record_failure
 from raylm.training.launch.startup import import_model_code
 from raylm.training.planning.hardware import Machines
 from raylm.training.result import write_end_event
@@ -149,6 +149,8 @@ def _classify_errors(run_dir: Path) -> Iterator[None]:
         with record_failure(RunDir(run_dir)):
             yield
     except Exception as error:
+        if is_disk_full(error) and not isinstance(error, RunDirError):
+            raise RunDirError(type(error).__name__, str(error)) from error
         if isinstance(error, RaylmError) or not find_non_retryable_error([error]):
             raise
         raise TrainingError(type(error).__name__, str(error)) from error

@@ -5,11 +5,15 @@ from pathlib import Path
 from raylm.errors import RaylmError
 
 
-class NotFoundError(RaylmError):
+class RequestError(RaylmError):
+    """The web UI itself refuses a request, so the remedy suits the form too."""
+
+
+class NotFoundError(RequestError):
     """The requested run, file, job or model doesn't exist (HTTP 404)."""
 
 
-class InUseError(RaylmError):
+class InUseError(RequestError):
     """A file can't be deleted, because a job still needs it (HTTP 409)."""
 
 

@@ -57,7 +57,6 @@ def follow(error: RaylmError, config: TrainConfig, *changes: str) -> None:
     error names. Checks that it has all steps afterwards."""
     named = re.findall(r"\b(?:resume|overwrite)=\w+", error.remedy)
     assert named
-    assert f"output={config.run.output} {named[0]}" in error.remedy
     result = train(config, [*named, *changes])
     assert (result.steps, result.stopped) == (NUM_STEPS, None)
     steps = [line["step"] for line in read_metrics(Path(result.run_dir)) if "train/loss" in line]
@@ -91,6 +90,16 @@ def test_a_full_disk(config: TrainConfig, step: int) -> None:
     with pytest.raises(RunDirError, match="Free up disk space") as caught:
         train(config, callbacks=[Fails(step, OSError(errno.ENOSPC, os.strerror(errno.ENOSPC)))])
     follow(caught.value, config)
+
+
+def test_advice_names_the_folder_that_raylm_chose(config: TrainConfig, tmp_path: Path) -> None:
+    """The second run gets a numbered folder, which `resume=auto` alone wouldn't select."""
+    config = config.replace({"run.output": "auto", "run.storage_path": str(tmp_path)})
+    train(config, ["max_steps=1"])
+    with pytest.raises(RunDirError) as caught:
+        train(config, callbacks=[Fails(3, OSError(errno.ENOSPC, os.strerror(errno.ENOSPC)))])
+    (output,) = re.findall(r"output=\S+-2\b", caught.value.remedy)
+    follow(caught.value, config, output)
 
 
 def test_a_checkpoint_that_cannot_be_written(config: TrainConfig, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -111,7 +111,7 @@ def test_a_sweep_without_a_number_of_trials_gives_up_after_eight_failures(tmp_pa
         recorder.note_error(trial, error)
         recorder.on_trial_error(0, [trial], trial)
     assert not recorder.may_add(8)
-    assert read_trials(tmp_path)[7].reason.startswith(f"{error} In a sweep, use --resume --retry-failed instead")
+    assert read_trials(tmp_path)[7].reason.startswith(f"{error} In a sweep, retry with --resume --retry-failed")
 
 
 @pytest.mark.parametrize(

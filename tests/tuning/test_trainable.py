@@ -20,7 +20,7 @@ from raylm.runs.run_dir import RunDir
 from raylm.trainer.job import Resources
 from raylm.trainer.supervisor import Decision, TrialReport
 from raylm.training.callbacks import Callback, Run, StepResult
-from raylm.training.launch.failures import find_non_retryable_error, is_storage_fault
+from raylm.training.launch.failures import find_non_retryable_error
 from raylm.training.planning.hardware import Machines
 from raylm.tuning.datasets import SweepData
 from raylm.tuning.trainable import RunningTrial, SweepTrial
@@ -388,4 +388,4 @@ def test_a_failure_that_a_restart_would_repeat_is_final(trial: Trial, actor: Swe
     with pytest.raises(RaylmError) as caught:
         actor.train()
     assert find_non_retryable_error([caught.value])
-    assert not is_storage_fault(caught.value)
+    assert not isinstance(caught.value, RunDirError)

@@ -1,11 +1,10 @@
 """Stops a command whose rows may not be the ones that their author sees, and names the settings that decide it."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 
 from raylm.data.detection.resolve import NUM_CHECKED_ROWS, SourceFile, read_first_raw_rows, select_sampled_files
 from raylm.data.detection.rows import parse_text
-from raylm.data.files.readers import SHEET_SUFFIXES, format_position
-from raylm.data.files.workbooks import CHOOSE_HIDDEN_ROWS, SKIP_HIDDEN_ROWS
+from raylm.data.files.readers import READERS, SHEET_SUFFIXES, format_position
 from raylm.data.problems import OpenChoice
 from raylm.data.row_json import MISSING_MARK, PYTHON_MARK
 from raylm.errors import DataError
@@ -24,20 +23,19 @@ def check_choices(files: Sequence[SourceFile], role_map: Mapping[str, str], *, u
             continue
         for raw in read_first_raw_rows(file, NUM_CHECKED_ROWS):
             choice = None
-            if raw.problem.endswith(CHOOSE_HIDDEN_ROWS):
-                problem = raw.problem.removesuffix(CHOOSE_HIDDEN_ROWS).rstrip()
-                choice = OpenChoice(problem, CHOOSE_HIDDEN_ROWS, SKIP_HIDDEN_ROWS)
+            if raw.index < 0:  # a row only has the text of the file's problem
+                choice = _find_choice(next, READERS[get_suffix(file.path)](file.path, file.options))
             elif uses_answers and raw.text and (MISSING_MARK in raw.text or PYTHON_MARK in raw.text):
-                choice = _find_choice(raw.text, file, role_map)
+                choice = _find_choice(parse_text, raw.text, "", file, role_map)
             if choice:
                 error = DataError(format_position(file.path, raw.index, raw.line), choice.problem, choice.remedy)
                 error.overrides = [choice.override]
                 raise error
 
 
-def _find_choice(text: str, file: SourceFile, role_map: Mapping[str, str]) -> OpenChoice | None:
+def _find_choice(read: Callable[..., object], *arguments: object) -> OpenChoice | None:
     try:
-        parse_text(text, "", file, role_map)
+        read(*arguments)
     except Exception as error:  # other problems are reported when the row is used
         return error if isinstance(error, OpenChoice) else None
     return None

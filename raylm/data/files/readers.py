@@ -76,6 +76,7 @@ class RawRow:
         format: Format of the rows according to the file, or "".
         unread: Whether the disk or the network failed, so that reading the file again may succeed.
         key: The key of the JSON object whose list holds the rows, or "".
+        undecoded: Whether the problem is that the row's bytes don't match the file's encoding.
     """
 
     index: int
@@ -85,6 +86,7 @@ class RawRow:
     format: str = ""
     unread: bool = False
     key: str = field(default="", compare=False)
+    undecoded: bool = field(default=False, compare=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -220,7 +222,7 @@ def split_lines(
             if len(raw.encode(errors="replace")) > MAX_ROW_BYTES:
                 yield RawRow(next(indices), line, None, _describe_long_row())
             elif find_undecoded(raw):
-                yield RawRow(next(indices), line, None, describe_undecoded(encoding))
+                yield RawRow(next(indices), line, None, describe_undecoded(encoding), undecoded=True)
             elif text := raw.lstrip("\ufeff").strip(" \t\r\n"):  # joined files have a BOM each
                 yield RawRow(next(indices), line, text)
 
@@ -316,7 +318,8 @@ def _read_text(path: str, options: ReadOptions) -> Iterator[RawRow]:
             if index % _DOCUMENT_BLOCKS == 0 and following:
                 shared["document_hash"] = str(hash_block(text))
             if invalid := find_undecoded(text):
-                yield RawRow(index, line + text.count("\n", 0, invalid.start()), None, describe_undecoded(encoding))
+                invalid_line = line + text.count("\n", 0, invalid.start())
+                yield RawRow(index, invalid_line, None, describe_undecoded(encoding), undecoded=True)
             else:
                 values = {"text": text, "add_eos": False} if following else {"text": text}
                 yield RawRow(index, line, json.dumps({**values, **shared}, ensure_ascii=False), format="text")

@@ -21,7 +21,7 @@ from raylm.data.files.sheet_details import (
     read_xls_details,
     read_xlsx_details,
 )
-from raylm.data.problems import RowProblem
+from raylm.data.problems import OpenChoice, RowProblem
 from raylm.data.row_json import PROBLEM_MARK
 from raylm.errors import first_line, join_names, suggest_name
 from raylm.utils.formatting import format_count
@@ -29,9 +29,8 @@ from raylm.utils.formatting import format_count
 if TYPE_CHECKING:
     from python_calamine import CalamineSheet
 
-SKIP_HIDDEN_ROWS = "hidden_rows=skip"
-CHOOSE_HIDDEN_ROWS = (
-    f"Set {SKIP_HIDDEN_ROWS} to use only the visible rows, or hidden_rows=keep to use them all. "
+_CHOOSE_HIDDEN_ROWS = (
+    "Set hidden_rows=skip to use only the visible rows, or hidden_rows=keep to use them all. "
     "Or show or delete them in Excel."
 )
 _Rows = dict[int, list[Any]]
@@ -74,7 +73,7 @@ def _convert_sheet(content: bytes, name: str | None, plain: bool, hidden_rows: s
     if hidden and hidden_rows is None:
         numbers = join_names(str(index + 1) for index in hidden)
         problem = f"has {format_count(len(hidden), 'row')} hidden by a filter or by hand: {numbers}."
-        raise RowProblem(problem, CHOOSE_HIDDEN_ROWS)
+        raise OpenChoice(problem, _CHOOSE_HIDDEN_ROWS, "hidden_rows=skip")
     text = io.StringIO(newline="")
     writer = csv.writer(text)
     num_written = 0

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from raylm.data.formats.reasoning import ReasoningMarkers, split_reasoning
 from raylm.data.formats.segments import Rendering, Segment
-from raylm.data.problems import DROPPED_THINKING, DropReason, RowProblem, UnusedRow
+from raylm.data.problems import DROPPED_THINKING, DropReason, RowProblem, TemplateRejection, UnusedRow
 from raylm.data.schema import Message
 from raylm.data.templates.assistant_spans import PROBE_TOOL, AssistantSpans, AssistantTurnRenderer
 from raylm.data.templates.final_space import trim_generation_prompt
@@ -101,9 +101,8 @@ class ChatTemplate:
             raise RowProblem(f"{self.name} drops {dropped_part}.", self._suggest_remedy(marked))
         try:
             sequences = self._turn_renderer.render_sequences(messages, tools, options)
-        except RowProblem as problem:
-            remedy = self._suggest_remedy(marked) if problem.remedy == UNSUPPORTED else problem.remedy
-            raise RowProblem(problem.problem, remedy) from None
+        except TemplateRejection as rejection:
+            raise TemplateRejection(rejection.problem, self._suggest_remedy(marked)) from None
         if not sequences:
             raise UnusedRow(DropReason.NO_LOSS, "has no assistant turn that follows a prompt.")
         dropped = "the list of tools" if drops_tools else ""

@@ -5,7 +5,7 @@ from datetime import date
 from functools import lru_cache, partial
 from typing import Any
 
-from raylm.data.problems import RowProblem
+from raylm.data.problems import RowProblem, TemplateRejection
 from raylm.data.row_json import dump_json
 from raylm.data.schema import IMAGE_MARK, Message, Tool
 from raylm.data.templates.sandbox import add_shortcuts
@@ -103,7 +103,7 @@ class JinjaRenderer:
         try:
             return "".join(template.root_render_func(context))
         except jinja2.exceptions.TemplateError as error:
-            raise RowProblem(f"{self._name} rejects it: {error}.", UNSUPPORTED) from None
+            raise TemplateRejection(f"{self._name} rejects it: {error}.", UNSUPPORTED) from None
         except MemoryError:
             raise
         except Exception as error:  # a template is a program, which can fail in any way

@@ -24,7 +24,7 @@ from raylm.data.files.readers import format_position, name_row
 from raylm.data.problems import ERROR_REASONS, OMITTED_TURNS, DropReason, list_bad_rows
 from raylm.data.tokenization.row_tokenizer import METADATA_SCHEMA, TOKENS_SCHEMA
 from raylm.data.tokenization.table import SourceWeights, TokenTable
-from raylm.errors import DataError, join_names
+from raylm.errors import DataError, LongRowsError, join_names
 from raylm.storage.filesystem import format_path
 from raylm.utils.formatting import format_count, split_sentences
 
@@ -53,6 +53,7 @@ class RejectedRow:
         index: The row's position in its file.
         line: Its 1-based line number, or 0 if unknown.
         source: Its dataset's index.
+        cause: `problem` without its advice.
     """
 
     file: str
@@ -61,6 +62,7 @@ class RejectedRow:
     problem: str
     line: int = 0
     source: int = 0
+    cause: str = field(default="", compare=False)
 
     @property
     def where(self) -> str:
@@ -199,7 +201,8 @@ class DataReport:
         self.warn_about_internal_error()
         if self.used == 0:
             detail = f" ({self.describe_rejected()})" if self.rejected else ""
-            raise DataError(where, f"has no usable rows{detail}.", _describe_first_bad_row(self.rejected))
+            first_row, remedy = _describe_first_bad_row(self.rejected)
+            raise DataError(where, f"has no usable rows{detail}. {first_row}".rstrip(), remedy)
         self.check_bad_ratio(where, max_bad_ratio, is_partial=is_partial)
         self.warn_about_omitted(where)
         for source in self.sources:
@@ -225,7 +228,8 @@ class DataReport:
             if num_bad <= limit + tolerance * math.sqrt(limit):
                 continue
             reasons = ", ".join(f"{reason} {count}" for reason, count in counts.items())
-            advice = _describe_first_bad_row([row for row in self.rejected if row.source == number])
+            rejected = [row for row in self.rejected if row.source == number]
+            advice = " ".join(filter(None, _describe_first_bad_row(rejected)))
             if source.used:
                 advice += " To skip these rows, raise max_bad_ratio."
             raise DataError(
@@ -241,7 +245,7 @@ class DataReport:
             limit = max(1, MAX_OUTLIER_RATIO * num_rows)
             if num_long > limit + (SAMPLING_TOLERANCE * math.sqrt(limit) if is_partial else 0):
                 problem = f"{num_long:,} of {num_rows:,} rows don't fit in {max_seq_len:,} tokens."
-                raise DataError(f"{where}: {path}" if path else where, problem, remedy)
+                raise LongRowsError(f"{where}: {path}" if path else where, problem, remedy)
 
     def warn_about_omitted(self, where: str) -> None:
         """Logs a warning for the parts of used rows that are not trained, and one for each note about other parts."""
@@ -314,12 +318,14 @@ def _add_counts(left: Mapping[str, int], right: Mapping[str, int]) -> dict[str, 
     return dict(Counter(left) + Counter(right))
 
 
-def _describe_first_bad_row(rejected: Sequence[RejectedRow]) -> str:
+def _describe_first_bad_row(rejected: Sequence[RejectedRow]) -> tuple[str, str]:
+    """Returns a sentence about the first row that isn't blank, and its remedy."""
     first = next((row for row in rejected if row.reason != DropReason.BLANK), None)
     if first is None:
-        return ""
-    remedy = f" {_FIX_LENGTH}" if first.reason == DropReason.TOO_LONG else ""
-    return f"First bad row: {first.where} {first.problem}{remedy}"
+        return "", ""
+    cause = first.cause or first.problem
+    remedy = _FIX_LENGTH if first.reason == DropReason.TOO_LONG else first.problem[len(cause) :].lstrip()
+    return f"First bad row: {first.where} {cause}", remedy
 
 
 def make_table(
@@ -351,8 +357,8 @@ def make_table(
         weights=SourceWeights(source_of_file[file_indices], np.array([source.weight for source in sources])),
         stored=rows.select(stored_names).filter(used).combine_chunks(),
     )
-    unused_sequences = rows.select(["file", "index", "line", "reason", "problem"]).filter(pc.invert(used)).to_pylist()
-    unused = {(row["file"], row["index"]): row for row in unused_sequences}.values()
+    unused_sequences = rows.select(["file", "index", "line", "reason", "problem", "cause"]).filter(pc.invert(used))
+    unused = {(row["file"], row["index"]): row for row in unused_sequences.to_pylist()}.values()
     rejected = tuple(_build_rejected_row(files[row["file"]], row) for row in unused)
     num_used = np.bincount(table.weights.sources[is_new_row], minlength=len(sources)).tolist()
     num_tokens = np.bincount(table.weights.sources, table.lengths, len(sources)).tolist()
@@ -392,6 +398,7 @@ def _build_rejected_row(file: SourceFile, metadata: Mapping[str, Any]) -> Reject
     """Raises DataError for the problem of a whole file."""
     if metadata["index"] < 0:
         raise DataError(format_path(file.path), metadata["problem"])
+    reason = DropReason(metadata["reason"])
     return RejectedRow(
-        file.path, metadata["index"], DropReason(metadata["reason"]), metadata["problem"], metadata["line"], file.source
+        file.path, metadata["index"], reason, metadata["problem"], metadata["line"], file.source, metadata["cause"]
     )

@@ -20,7 +20,15 @@ from raylm.data.formats.images import ImageTokenExpander
 from raylm.data.formats.parsed_row import ParsedRow
 from raylm.data.formats.preference_pairs import RowConversations, build_row_conversations
 from raylm.data.formats.segments import Rendering, Segment
-from raylm.data.problems import OMITTED_TURNS, DropReason, RowProblem, UnusedRow, as_row_problem, as_utf8
+from raylm.data.problems import (
+    LITERAL_CONTROL_TOKENS,
+    OMITTED_TURNS,
+    DropReason,
+    RowProblem,
+    UnusedRow,
+    as_row_problem,
+    as_utf8,
+)
 from raylm.data.schema import IGNORE_INDEX
 from raylm.data.tokenization.completions import EncodedSequence, encode_sequences
 from raylm.data.tokenization.encoder import Encoder
@@ -284,10 +292,7 @@ class RowTokenizer:
         if longest > limit and len(kept) < len(encoded):
             omitted.append(OMITTED_TURNS)
         if any(segment.literal for sequence in rendering.sequences for segment in sequence):
-            omitted.append(
-                "Control tokens in texts stay text unless allow_special_tokens=true. Servers hide control "
-                "tokens, so add tags that answers should show with `raylm vocab extend --tokens`, not --special."
-            )
+            omitted.append(LITERAL_CONTROL_TOKENS)
         return _TokenizedRow(kept, omitted, has_split_turns=len(encoded) > 1)
 
     def _read_pretokenized(self, row: ParsedRow) -> TokenSequence:

@@ -61,7 +61,7 @@ def _rehearse(config: TrainConfig) -> None:
         expected = plain.train()
         if not expected.isfinite().all():
             raise _MismatchError("a few toy steps gave weights that aren't finite")
-    with _refuse(config, "would train without its low-rank projection", _USE_LOW_RANK):
+    with _refuse(config, "would train without its low-rank projection", _USE_LOW_RANK, "optimizer=galore"):
         _check_needs_no_rank(config, expected)
     with _refuse(config, "can't be saved in a checkpoint", _USE_STATE):
         _check_state(plain.optimizer, attributes)
@@ -90,7 +90,7 @@ def _rehearse(config: TrainConfig) -> None:
 
 
 @contextmanager
-def _refuse(config: TrainConfig, problem: str, remedy: str) -> Iterator[None]:
+def _refuse(config: TrainConfig, problem: str, remedy: str, *overrides: str) -> Iterator[None]:
     try:
         with torch.random.fork_rng(devices=[]):
             yield
@@ -98,7 +98,9 @@ def _refuse(config: TrainConfig, problem: str, remedy: str) -> Iterator[None]:
         raise
     except Exception as error:  # the user's code may raise anything
         reason = str(error) if isinstance(error, _MismatchError) else f"it {describe_error(error)}"
-        raise ConfigError("optimizer.name", f"{_get_name(config)} {problem}: {reason}.", remedy) from error
+        refusal = ConfigError("optimizer.name", f"{_get_name(config)} {problem}: {reason}.", remedy)
+        refusal.overrides = overrides
+        raise refusal from error
 
 
 class _MismatchError(Exception):

@@ -13,12 +13,12 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 
 from raylm.errors import (
-    USER_CODE_NOTE,
     ClusterError,
     FirstStepError,
     KernelError,
     RaylmError,
     RunDirError,
+    UserCodeNote,
     first_line,
 )
 from raylm.runs.events import Phase, read_events
@@ -75,7 +75,7 @@ def explain_in_phase(error: Exception, *, phase: Phase, where: str) -> Exception
     memory_error = explain_memory(error, phase=phase, where=where)
     if memory_error is not None:
         return memory_error
-    if any(sign in str(error) for sign in _FULL_DISK):
+    if is_disk_full(error):
         action = "run `raylm export`" if phase == Phase.EXPORTING else "continue with resume=auto"
         return RunDirError(where, f"{error}.", f"Free up disk space, then {action}.")
     missing = re.search(r"No module named '.+?'", str(error))  # Ray wraps this error if raylm itself is missing
@@ -84,16 +84,18 @@ def explain_in_phase(error: Exception, *, phase: Phase, where: str) -> Exception
     return error
 
 
-def is_storage_fault(error: Exception) -> bool:
-    """Returns whether a disk or bucket is at fault, so that the error says nothing about the run's settings."""
-    return isinstance(error, RunDirError) or any(sign in str(error) for sign in _FULL_DISK)
+def is_disk_full(error: BaseException | None) -> bool:
+    """Returns whether a full disk is behind an error. Some libraries only say so in their message."""
+    while isinstance(error, RaylmError):
+        error = error.__context__
+    return any(sign in str(error) for sign in _FULL_DISK)
 
 
 def is_crash(error: Exception) -> bool:
     """Returns whether a kernel, device or link may be at fault, and not the user's input, storage or a lost node."""
     if isinstance(error, RaylmError):
         return isinstance(error, FirstStepError | KernelError)
-    is_from_user = any(note.startswith(USER_CODE_NOTE) for note in getattr(error, "__notes__", ()))
+    is_from_user = any(isinstance(note, UserCodeNote) for note in getattr(error, "__notes__", ()))
     is_evicted = "low on memory" in str(error)  # by Ray, perhaps only because other trials were loading too
     return not (is_from_user or is_evicted or isinstance(error, OSError) or _is_node_lost(error))
 

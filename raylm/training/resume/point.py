@@ -5,13 +5,12 @@ are compared with the last attempt's instead.
 """
 
 import logging
-import re
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
 
 from raylm.config.train import TrainConfig
-from raylm.errors import CheckpointError, RaylmError, RunDirError
+from raylm.errors import CheckpointError, DataError, DoesNotFitError, LateDataError, RaylmError, RunDirError
 from raylm.optim.schedules import compute_learning_rate_factor
 from raylm.runs.attempts import Attempt, read_attempts
 from raylm.runs.checkpoints.layout import (
@@ -34,7 +33,6 @@ from raylm.utils.formatting import quote_argument
 logger = logging.getLogger(__name__)
 
 _START_AGAIN = "Choose a new output, or start over from the base model: overwrite=true resume=null."
-_NEEDS_OUTPUT = re.compile(r"resume=auto|overwrite=true")
 
 
 @dataclass(frozen=True, slots=True)
@@ -171,17 +169,17 @@ def _find_unsaved(run: RunDir) -> Attempt | None:
 
 
 @contextmanager
-def name_output_in_advice(config: TrainConfig) -> Iterator[None]:
-    """Adds `output=` to any advice to resume or overwrite the run, in errors that the block raises.
+def name_chosen_output(config: TrainConfig) -> Iterator[None]:
+    """Adds the folder that `output=auto` chose to the block's errors, since repeating the command may choose another.
 
-    Without it, repeating the command might choose another folder.
+    Leaves out the errors that refuse a run's data or size, which never advise resuming it.
     """
     try:
         yield
     except RaylmError as error:
-        output = quote_argument(format_output(config))
-        remedy = _NEEDS_OUTPUT.sub(lambda settings: f"output={output} {settings[0]}", error.remedy)
-        error.replace_remedy(remedy)
+        if isinstance(error, LateDataError) or not isinstance(error, DataError | DoesNotFitError):
+            advice = f"To resume or overwrite this run, also set output={quote_argument(format_output(config))}."
+            error.replace_remedy(f"{error.remedy} {advice}".lstrip())
         raise
 
 

@@ -2,6 +2,7 @@
 
 import json
 import re
+from collections.abc import Container
 from typing import NamedTuple
 
 from raylm.config.names import find_field, list_advised_names
@@ -56,7 +57,10 @@ def add_form_labels(message: str, *, resume_command: str = "") -> str:
     labels = {key: f"“{field.label}”" for key, field in FIELDS.items()}
     labels["columns"] = "the role you choose for each column"
     labels["training.resume"] = "the run's Resume button (to change a setting, use Clone run)"
-    return _add_names(message, "In the form", labels, resume_command)
+    labeled = message + _list_names(message, "In the form", labels)
+    if resume_command and (others := _list_other_settings(message, labels)):
+        return f"{labeled}{others} To continue that way, add the change to this command: {resume_command}"
+    return labeled
 
 
 def add_request_fields(message: str) -> str:
@@ -65,12 +69,12 @@ def add_request_fields(message: str) -> str:
     names["objective.name"] = "method.type (supervised or dpo)"
     names["data.on_bad_row"] = names["data.max_bad_ratio"] = "skip_bad_rows (true or false)"
     names["training.resume"] = "the job's /resume endpoint (to change a setting, create a new job)"
-    return _add_names(message, "In a request", names)
+    return message + _list_names(message, "In a request", names) + _list_other_settings(message, names)
 
 
-def needs_command_line(text: str) -> bool:
-    """Returns whether a text names a training setting that jobs don't have."""
-    return any(key not in FIELDS and _is_setting(key) for key in _find_keys(text).values())
+def needs_command_line(overrides: str) -> bool:
+    """Returns whether overrides include a setting that jobs don't have."""
+    return bool(_list_other_settings(overrides, FIELDS))
 
 
 def ask_for_columns(error: ColumnsError) -> str:
@@ -86,17 +90,12 @@ def _find_keys(message: str) -> dict[str, str]:
     return {word: advised.get(word, word) for word in _SETTING.findall(message) if word != "output"}
 
 
-def _is_setting(key: str) -> bool:
-    return "." in key and find_field(TrainConfig, key) is not None
+def _list_names(message: str, place: str, names: dict[str, str]) -> str:
+    known = [f"{word} is {names[key]}" for word, key in _find_keys(message).items() if names.get(key, word) != word]
+    return f" {place}, {'; '.join(known)}." if known else ""
 
 
-def _add_names(message: str, place: str, names: dict[str, str], resume_command: str = "") -> str:
+def _list_other_settings(message: str, known: Container[str]) -> str:
     keys = _find_keys(message)
-    if known := [f"{word} is {names[key]}" for word, key in keys.items() if names.get(key, word) != word]:
-        message += f" {place}, {'; '.join(known)}."
-    others = [word for word, key in keys.items() if key not in names and _is_setting(key)]
-    if others:
-        message += f" Only the command line can set {', '.join(others)}."
-        if resume_command:
-            message += f" To continue that way, add the change to this command: {resume_command}"
-    return message
+    others = [word for word, key in keys.items() if key not in known and "." in key and find_field(TrainConfig, key)]
+    return f" Only the command line can set {', '.join(others)}." if others else ""

@@ -13,13 +13,14 @@ from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.config.ui import UiConfig
 from raylm.config.yaml_files import to_yaml
-from raylm.errors import ConfigError, DataError, RaylmError, join_names, suggest_name
+from raylm.errors import RaylmError, join_names, suggest_name
 from raylm.optim.checks import check_optimizer_use
 from raylm.optim.registry import OPTIMIZERS
 from raylm.ui.fine_tuning.checks import CheckedRows, check_rows
 from raylm.ui.fine_tuning.recipes import build_recipe_settings, list_models
 from raylm.ui.fine_tuning.request import DpoOptions, FileLayout, JobRequest
 from raylm.ui.fine_tuning.uploads import UploadStore
+from raylm.ui.folder import RequestError
 from raylm.utils.cores import count_cores
 
 Settings = dict[str, JsonValue]
@@ -98,19 +99,19 @@ def _check_limits(config: UiConfig, request: JobRequest) -> None:
     _check_model(config, request.model)
     num_cores = count_cores()
     if config.cluster_address is None and (request.num_workers or 1) > num_cores:
-        raise ConfigError("cluster.num_workers", "exceeds this machine's core count.", f"Use at most {num_cores}.")
+        raise RequestError("cluster.num_workers", "exceeds this machine's core count.", f"Use at most {num_cores}.")
 
 
 def _check_model(config: UiConfig, model: str) -> None:
-    """Raises ConfigError unless the model is listed or, if `models` isn't set, can only come from the Hub."""
+    """Raises RequestError unless the model is listed or, if `models` isn't set, can only come from the Hub."""
     if model in list_models(config):
         return
     if config.models:
-        raise ConfigError("model", f"{model!r} isn't available on this server.", suggest_name(model, config.models))
+        raise RequestError("model", f"{model!r} isn't available on this server.", suggest_name(model, config.models))
     # A folder of this name would take precedence over the Hub. Chat and Evaluate run in /.
     if not _HUB_ID.fullmatch(model) or os.path.lexists(model) or os.path.lexists(f"/{model}"):
         remedy = "Use the form ORGANIZATION/NAME, such as Qwen/Qwen3-8B. Paths and URLs aren't accepted."
-        raise ConfigError("model", f"{model!r} isn't a Hugging Face Hub ID.", remedy)
+        raise RequestError("model", f"{model!r} isn't a Hugging Face Hub ID.", remedy)
 
 
 def _translate(request: JobRequest, paths: list[Path]) -> Settings:
@@ -148,7 +149,7 @@ def _translate(request: JobRequest, paths: list[Path]) -> Settings:
 
 
 def _build_source(path: Path, layout: FileLayout) -> Settings:
-    """Returns an upload's dataset settings. Raises DataError if it's unclear which sheet to read."""
+    """Returns an upload's dataset settings. Raises RequestError if it's unclear which sheet to read."""
     source: Settings = {"path": str(path)}
     columns = layout.model_dump()["columns"]
     columns |= {name: [] for name in layout.ignored_columns if name not in columns}
@@ -161,7 +162,7 @@ def _build_source(path: Path, layout: FileLayout) -> Settings:
             source["sheet"] = layout.sheet
         elif layout.sheet or len(sheets) > 1:
             problem = f"has no visible sheet {layout.sheet!r} with data." if layout.sheet else "has several sheets."
-            raise DataError(str(path), problem, f"Set sheet to one of {join_names(map(repr, sheets))}.")
+            raise RequestError(str(path), problem, f"Set sheet to one of {join_names(map(repr, sheets))}.")
     elif layout.encoding:
         source["encoding"] = layout.encoding
     return source | layout.model_dump(include=set(SHEET_CHOICES), exclude_none=True)

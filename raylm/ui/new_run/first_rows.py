@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, get_args
 from pydantic import JsonValue
 
 from raylm.config.data import SHEET_CHOICES
-from raylm.errors import DataError
 from raylm.ui.fine_tuning.request import ColumnKey, FileLayout
+from raylm.ui.folder import RequestError
 from raylm.utils.formatting import shorten_text
 
 if TYPE_CHECKING:
@@ -67,7 +67,7 @@ def read_upload_start(path: Path, layout: FileLayout | None = None) -> FirstRows
     """Returns a file's columns.
 
     Raises:
-        DataError: No row can be read, or the file has too many columns or one message per row.
+        RaylmError: No row can be read, or the file has too many columns or one message per row.
     """
     from raylm.data.detection.resolve import NUM_CHECKED_ROWS, load_objects, read_first_raw_rows
     from raylm.data.files.readers import format_position
@@ -76,15 +76,15 @@ def read_upload_start(path: Path, layout: FileLayout | None = None) -> FirstRows
     file = describe_upload(path, layout or FileLayout())
     raw_rows = read_first_raw_rows(file, NUM_CHECKED_ROWS)
     if not raw_rows:
-        raise DataError(str(path), "has no rows.", "Add examples, below the column names if it's a table.")
+        raise RequestError(str(path), "has no rows.", "Add examples, below the column names if it's a table.")
     rows = load_objects(raw_rows)
     if raw_rows[-1].index < 0 or not rows:
         bad = raw_rows[-1] if raw_rows[-1].index < 0 else raw_rows[0]
-        raise DataError(format_position(file.path, bad.index, bad.line), bad.problem or "isn't a JSON object.")
+        raise RequestError(format_position(file.path, bad.index, bad.line), bad.problem or "isn't a JSON object.")
     survey = ColumnSurvey(file, rows)
     if len(survey.names) > _MAX_COLUMNS:
         problem = f"has {len(survey.names):,} columns, but the web UI can only show {_MAX_COLUMNS}."
-        raise DataError(str(path), problem, "Remove the columns you don't need and upload it again.")
+        raise RequestError(str(path), problem, "Remove the columns you don't need and upload it again.")
     keys = survey.find_keys()
     names = survey.names
     roles = {}

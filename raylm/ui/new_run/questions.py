@@ -11,7 +11,8 @@ from raylm.errors import DataError
 from raylm.storage.text import START_BYTES, decode_start, find_encoding
 from raylm.ui.fine_tuning.request import ENCODINGS, FileLayout
 from raylm.ui.fine_tuning.settings import list_upload_sheets
-from raylm.ui.new_run.advice import adapt_advice
+from raylm.ui.folder import RequestError
+from raylm.ui.new_run.advice import choose_advice
 from raylm.ui.new_run.first_rows import FirstRows, describe_upload, read_upload_start
 
 _CHOICES = {
@@ -55,7 +56,7 @@ def inspect_upload(path: Path, answers: Mapping[str, str]) -> UploadView:
         answers: By field of FileLayout. Those that don't apply are ignored, because they may be for an earlier upload.
 
     Raises:
-        DataError: The file can't be used, whatever the user chooses.
+        RaylmError: The file can't be used, whatever the user chooses.
     """
     from raylm.data.files.readers import TEXT_SUFFIXES
     from raylm.data.files.spreadsheets import looks_like_table
@@ -83,12 +84,12 @@ def inspect_upload(path: Path, answers: Mapping[str, str]) -> UploadView:
         for name in _find_unclear_cells(path, view.layout.model_dump_json()):
             view = _ask(view, name, answers)
         return replace(view, start=read_upload_start(path, view.layout))
-    except DataError as error:
+    except (DataError, RequestError) as error:
         if not (view.sheets or needs_encoding or view.choices):
             raise
         if needs_encoding and not layout.encoding:  # the form asks for it
             return view
-        return replace(view, problem=adapt_advice(f"The file {error.problem} {error.remedy}"))
+        return replace(view, problem=f"The file {error.problem} {choose_advice(error)}".rstrip())
 
 
 def _ask(view: UploadView, name: str, answers: Mapping[str, str]) -> UploadView:
@@ -125,16 +126,16 @@ def _find_unclear_cells(path: Path, layout_json: str) -> list[str]:
 
 
 def _read_first_lines(path: Path, *, is_text: bool) -> list[str]:
-    """Raises DataError for a file that only has the name of a dataset."""
+    """Raises RequestError for a file that only has the name of a dataset."""
     with path.open("rb") as file:
         start = decode_start(file.read(START_BYTES))
     if start.startswith("PK\x03\x04"):
         problem = "is an Excel workbook or a ZIP file, not text."
-        raise DataError(str(path), problem, "Rename it to end with .xlsx, or unpack it.")
+        raise RequestError(str(path), problem, "Rename it to end with .xlsx, or unpack it.")
     if "\0" in start and "\N{REPLACEMENT CHARACTER}" in start:
-        raise DataError(str(path), "isn't a text file, despite its name.", "Export the data as CSV, Excel or JSONL.")
+        raise RequestError(str(path), "isn't a text file, despite its name.", "Export the data as CSV, Excel or JSONL.")
     if not is_text and start.lstrip().lower().startswith(("<!doctype html", "<html")):
-        raise DataError(str(path), "is a web page, not a dataset.", "Download the raw file, and upload that.")
+        raise RequestError(str(path), "is a web page, not a dataset.", "Download the raw file, and upload that.")
     return [line for line in start.splitlines() if line][:_NUM_TABLE_LINES]
 
 

@@ -20,7 +20,7 @@ from raylm.errors import DataError, RaylmError
 from raylm.evaluation.comparison.statistics import MIN_ROWS
 from raylm.optim.registry import OPTIMIZERS
 from raylm.reports.pages.render import render
-from raylm.ui.fine_tuning.fields import LABELS
+from raylm.ui.fine_tuning.fields import LABELS, add_form_labels
 from raylm.ui.fine_tuning.job_state import FineTuneJob
 from raylm.ui.fine_tuning.jobs import choose_run_dir, find_job
 from raylm.ui.fine_tuning.recipes import (
@@ -34,7 +34,8 @@ from raylm.ui.fine_tuning.recipes import (
 from raylm.ui.fine_tuning.request import ENCODINGS, ColumnKey, FileLayout, JobRequest
 from raylm.ui.fine_tuning.settings import CheckedJob, check_job
 from raylm.ui.fine_tuning.uploads import SUFFIXES, UploadStore
-from raylm.ui.new_run.advice import adapt_advice, advise_to_fit
+from raylm.ui.folder import RequestError
+from raylm.ui.new_run.advice import NOTES, advise_to_fit
 from raylm.ui.new_run.questions import inspect_upload
 from raylm.ui.process import read_error, read_output, read_tail, start_command
 from raylm.utils.formatting import format_gib, split_sentences
@@ -88,8 +89,9 @@ def create_router(config: UiConfig) -> APIRouter:
         upload = store.find(file)
         try:
             view = inspect_upload(store.locate(upload), connection.query_params)
-        except DataError as error:
-            raise DataError(store.replace_path(error.where, upload), error.problem, error.remedy) from None
+        except RaylmError as error:
+            error.where = store.replace_path(error.where, upload)
+            raise
         return render(
             "ui/new_run/rows.html.jinja", view=view, keys=get_args(ColumnKey), encodings=ENCODINGS, labels=LABELS
         )
@@ -115,7 +117,8 @@ def create_router(config: UiConfig) -> APIRouter:
             name=run_dir.name,
             wanted_name=request.suffix,
             min_verdict_rows=MIN_ROWS,
-            adapt_advice=adapt_advice,
+            wordings=NOTES,
+            add_form_labels=add_form_labels,
             split_sentences=split_sentences,
         )
 
@@ -186,7 +189,7 @@ async def _compute_plan(
                     if await connection.is_disconnected():
                         return None
                     if time.monotonic() > deadline:
-                        raise RaylmError("raylm plan", f"timed out after {_TIMEOUT_S} s.", "Try again.")
+                        raise RequestError("raylm plan", f"timed out after {_TIMEOUT_S} s.", "Try again.")
                     await asyncio.sleep(_POLL_S)
             finally:
                 process.kill()

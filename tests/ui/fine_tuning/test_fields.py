@@ -10,11 +10,11 @@ from raylm.ui.fine_tuning.fields import add_form_labels, add_request_fields
     [
         (
             "Raise max_seq_len or change data.truncation.",
-            " In the form, max_seq_len is “Max sequence length”. Only the command line can set data.truncation.",
+            " In the form, max_seq_len is “Max sequence length”.",
         ),
         (
             "Set method=full and compile=false, not x=1.",
-            " In the form, method is “Method”. Only the command line can set compile.",
+            " In the form, method is “Method”.",
         ),
         ("Set lora.rank=4, or lora.rank=2.", " In the form, lora.rank is “LoRA rank”."),
         ("Use {path: a.csv, columns: {prompt: q}}.", " In the form, columns is the role you choose for each column."),
@@ -25,6 +25,12 @@ from raylm.ui.fine_tuning.fields import add_form_labels, add_request_fields
 )
 def test_labels_follow_the_message(message: str, addition: str) -> None:
     assert add_form_labels(message) == message + addition
+
+
+def test_a_failed_run_can_continue_on_the_command_line() -> None:
+    command = "raylm train run.yaml resume=auto"
+    assert add_form_labels("Set compile=false.", resume_command=command).endswith(command)
+    assert command not in add_form_labels("Set method=lora.", resume_command=command)
 
 
 def test_the_api_gets_its_own_names() -> None:

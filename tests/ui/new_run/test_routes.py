@@ -18,7 +18,6 @@ from raylm.config.ui import UiConfig
 from raylm.ui.fine_tuning.fields import LABELS
 from raylm.ui.fine_tuning.jobs import find_job
 from raylm.ui.fine_tuning.request import JobRequest
-from raylm.ui.new_run.advice import adapt_advice
 from raylm.ui.new_run.routes import _compute_plan
 from tests.reports.pages.parsing import NASTY, Page
 from tests.support.workbooks import build_workbook
@@ -93,7 +92,7 @@ def test_the_user_chooses_the_roles_in_an_unclear_file(api: Api) -> None:
     [
         ("text,category\nI lost my key.,Repair\n", "prompt for “text” and response for “category”"),
         ("ticket,x,y\n17,Where is it?,On its way.\n", "prompt for “x” and response for “y”"),
-        ("prompt,response,Image\nWhat is it?,A lamp.,a.jpg\n", "choose “not used” for the image column"),
+        ("prompt,response,Image\nWhat is it?,A lamp.,a.jpg\n", "“not used” leaves it out"),
     ],
 )
 def test_advice_says_what_the_form_can_set(api: Api, table: str, advice: str) -> None:
@@ -102,7 +101,7 @@ def test_advice_says_what_the_form_can_set(api: Api, table: str, advice: str) ->
     assert error.startswith("a.csv: ")
     assert advice in error
     assert "`" not in error
-    assert not re.search("columns[.]|command line|no format", error)
+    assert not re.search("columns[.]|command line", error)
     assert str(api.folder) not in error
 
 
@@ -264,17 +263,20 @@ def test_an_unusable_file_is_explained(api: Api, name: str, content: bytes, prob
 
 
 @pytest.mark.parametrize(
-    ("advice", "adapted"),
+    ("rows", "fields", "problem"),
     [
-        ("Remove it, or set allow_special_tokens=true.", " Remove it."),
-        ("Set objective=kto, or use other data.", " Use other data."),
-        ("Set objective=dpo or orpo, or use other data.", " Set objective=dpo, or use other data. In the form,"),
-        ("To shorten them, set truncation=keep_end or keep_start. Try again.", " Try again."),
-        ("Use a longer model, or extend it with model.rope.", " Use a longer model."),
+        ([{"prompt": "Hi", "completion": "Yo", "label": True}], {}, "cannot be used with objective=sft"),
+        ([{"prompt": "Hi " * 300, "response": "Yo"}], {"max_seq_len": 128}, "more than max_seq_len=128"),
+        ([{"prompt": "Hi " * 20_000, "response": "Yo"}] * 3 + [{"prompt": "Hi", "response": "Yo"}], {}, "don't fit"),
+        ([{"messages": [{"role": "user", "content": "Hi"}, {"role": "elf", "content": "Yo"}]}], {}, "role 'elf'"),
     ],
 )
-def test_advice_for_the_command_line_is_left_out(advice: str, adapted: str) -> None:
-    assert adapt_advice(f"It fails. {advice}").startswith(f"It fails.{adapted}")
+def test_advice_for_the_command_line_is_left_out(
+    api: Api, rows: list[dict[str, object]], fields: dict[str, object], problem: str
+) -> None:
+    message = post_preview(api, api.upload(rows), **fields)
+    assert problem in message
+    assert not re.search("`|command line|kto|truncation|role_map|model.rope", message)
 
 
 def test_run_names_keep_any_script() -> None:
