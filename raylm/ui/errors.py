@@ -1,5 +1,6 @@
 """Error responses, in OpenAI's format so that both the web UI and the `openai` client can show them."""
 
+import json
 from collections.abc import Mapping
 
 from fastapi import FastAPI, Request
@@ -7,9 +8,9 @@ from fastapi.exceptions import RequestValidationError
 from fastapi.responses import Response
 from starlette.exceptions import HTTPException
 
-from raylm.errors import ColumnsError, RaylmError
+from raylm.errors import ColumnsError, ConfigError, DataError, RaylmError
 from raylm.serving.middleware.asgi import make_error_body
-from raylm.ui.fine_tuning.fields import LABELS, add_request_fields, ask_for_columns
+from raylm.ui.fine_tuning.fields import LABELS
 from raylm.ui.folder import InUseError, NotFoundError
 from raylm.ui.new_run.advice import explain_error
 
@@ -33,15 +34,27 @@ def make_error_response(
 
 
 def _respond_with_error(request: Request, error: RaylmError) -> Response:
-    """Responds with the command line's message, and the sender's names for its settings."""
+    """Responds with the problem, and advice that suits the sender."""
     message = str(error)
     if request.url.path.startswith("/views/new"):
         message = explain_error(error)
     elif request.url.path.startswith("/v1/fine_tuning/"):
-        message = ask_for_columns(error) if isinstance(error, ColumnsError) else add_request_fields(message)
+        message = _explain_for_api(error)
     if isinstance(error, InUseError):
         return make_error_response(409, message, headers={"x-should-retry": "false"})  # OpenAI's clients retry a 409
     return make_error_response(404 if isinstance(error, NotFoundError) else 400, message)
+
+
+def _explain_for_api(error: RaylmError) -> str:
+    """Returns the command line's message, followed by the request fields that have other names there."""
+    if isinstance(error, ColumnsError):
+        example = f", such as {json.dumps(error.columns, ensure_ascii=False)}" if error.columns else ""
+        return f"{error.where}: {error.problem} Set the request's columns field to the column for each role{example}."
+    if isinstance(error, DataError) and not error.overrides:
+        return f"{error} In a request, skip_bad_rows=true skips bad rows, and method.type sets the objective."
+    if isinstance(error, ConfigError):
+        return f"{error} In a request, recipe sets the method, and method.type the objective."
+    return str(error)
 
 
 def _respond_to_invalid_request(request: Request, error: RequestValidationError) -> Response:

@@ -13,7 +13,7 @@ from transformers import CONFIG_MAPPING, AutoModelForCausalLM, AutoModelForImage
 import raylm
 from raylm.config.shared import ModelConfig
 from raylm.config.trainer import LoraConfig
-from raylm.errors import ModelError
+from raylm.errors import CustomCodeError, ModelError
 from raylm.models.load import load_model, load_model_config
 from raylm.models.lora.targets import select_targets
 from raylm.runs.checkpoints.layout import find_newest_checkpoint
@@ -116,7 +116,7 @@ def test_an_unknown_model_type_names_the_installed_version_and_the_command(confi
 
 def test_a_model_with_its_own_code_is_not_blamed_on_the_version(tmp_path: Path) -> None:
     (tmp_path / "config.json").write_text(json.dumps({"model_type": "qwen9", "auto_map": {"AutoConfig": "a.B"}}))
-    with pytest.raises(ModelError, match="custom code"):
+    with pytest.raises(CustomCodeError):
         load_model_config(ModelConfig(path=str(tmp_path)))
 
 

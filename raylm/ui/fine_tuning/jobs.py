@@ -8,7 +8,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from raylm.config.ui import UiConfig
-from raylm.errors import ClusterError, ConfigError, RunDirError, join_names
+from raylm.errors import ClusterError, RunDirError, join_names
 from raylm.models.files.folder import derive_model_name
 from raylm.runs.attempts import ATTEMPTS_FILE
 from raylm.runs.control import STOP_FILE
@@ -37,7 +37,7 @@ from raylm.ui.fine_tuning.state_folder import (
     lock_state,
 )
 from raylm.ui.fine_tuning.uploads import UploadStore
-from raylm.ui.folder import InUseError, NotFoundError
+from raylm.ui.folder import InUseError, NotFoundError, RequestError
 
 _ID_PREFIX = "ftjob"
 _RESERVED_NAMES = ("export", "adapter", "best")
@@ -108,7 +108,7 @@ def create_job(config: UiConfig, request: JobRequest, checked: CheckedJob) -> Fi
 
 
 def pause_job(config: UiConfig, job_id: str) -> FineTuneJob:
-    """Asks a job to stop after the current step, with a checkpoint. Raises ConfigError if it has finished."""
+    """Asks a job to stop after the current step, with a checkpoint. Raises RequestError if it has finished."""
     with lock_state(Path(config.folder)):
         job = find_job(config, job_id)
         _check_state(job, "paused", (*ACTIVE_STATES, "paused"))
@@ -118,7 +118,7 @@ def pause_job(config: UiConfig, job_id: str) -> FineTuneJob:
 
 
 def cancel_job(config: UiConfig, job_id: str) -> FineTuneJob:
-    """Stops a job like `pause_job`, but it cannot be resumed. Raises ConfigError if it has succeeded."""
+    """Stops a job like `pause_job`, but it cannot be resumed. Raises RequestError if it has succeeded."""
     with lock_state(Path(config.folder)):
         job = find_job(config, job_id)
         _check_state(job, "cancelled", (*ACTIVE_STATES, "paused", "failed", "cancelled"))
@@ -128,12 +128,12 @@ def cancel_job(config: UiConfig, job_id: str) -> FineTuneJob:
 
 
 def resume_job(config: UiConfig, job_id: str) -> FineTuneJob:
-    """Continues a paused or failed job from its last checkpoint. Raises ConfigError for other states."""
+    """Continues a paused or failed job from its last checkpoint. Raises RequestError for other states."""
     with lock_state(Path(config.folder)):
         job = find_job(config, job_id)
         _check_state(job, "resumed", ("paused", "failed"))
         if not job.has_run:
-            raise ConfigError(job_id, f"cannot be resumed. {job.error}", "Create a new job.")
+            raise RequestError(job_id, f"cannot be resumed. {job.error}", "Create a new job.")
         _start_attempt(config, job.folder, job.record)
     return find_job(config, job_id)
 
@@ -194,7 +194,7 @@ def _read_job(config: UiConfig, folder: JobFolder) -> FineTuneJob:
 def _check_state(job: FineTuneJob, action: str, allowed: tuple[str, ...]) -> None:
     if job.state not in allowed:
         remedy = "Wait until it has written its checkpoint." if job.state == "stopping" else ""
-        raise ConfigError(job.record.id, f"cannot be {action}, because its state is {job.state}.", remedy)
+        raise RequestError(job.record.id, f"cannot be {action}, because its state is {job.state}.", remedy)
 
 
 def _request_stop(job: FineTuneJob, phase: JobState) -> None:

@@ -25,7 +25,6 @@ from raylm.runs.checkpoints.layout import list_checkpoints, parse_checkpoint_ste
 from raylm.runs.events import describe_phase
 from raylm.runs.metrics import read_metrics
 from raylm.runs.run_dir import SUMMARY_FILE
-from raylm.ui.fine_tuning.fields import add_request_fields
 from raylm.ui.fine_tuning.job_folder import JobState
 from raylm.ui.fine_tuning.job_state import FineTuneJob
 from raylm.ui.fine_tuning.request import DpoOptions
@@ -117,7 +116,10 @@ def describe_job(job: FineTuneJob) -> JobObject:
         method = Method(type="supervised", supervised=supervised)
     has_succeeded = job.state == "succeeded"
     end = job.history.find("cancelled") if job.state == "cancelled" else job.end
-    error = Error(code="training_failed" if job.has_run else "run_not_found", message=add_request_fields(job.error))
+    error = Error(code="run_not_found", message=job.error)
+    if job.has_run:
+        advice = "To continue, use the job's /resume endpoint. To change a setting, create a new job."
+        error = Error(code="training_failed", message=f"{job.error}\n{advice}")
     return JobObject(
         id=job.record.id,
         object="fine_tuning.job",

@@ -1,8 +1,10 @@
 """What the form advises. An error's own remedy is for the command line, so the form goes by its type and overrides."""
 
+from raylm.config.names import list_advised_names
+from raylm.config.train import TrainConfig
 from raylm.data.problems import LITERAL_CONTROL_TOKENS
 from raylm.errors import ColumnsError, DataError, LongRowsError, RaylmError
-from raylm.ui.fine_tuning.fields import LABELS, add_form_labels, needs_command_line
+from raylm.ui.fine_tuning.fields import FIELDS, LABELS
 from raylm.ui.folder import RequestError
 
 NOTES = {LITERAL_CONTROL_TOKENS: "Control tokens in texts stay text."}
@@ -11,7 +13,7 @@ NOTES = {LITERAL_CONTROL_TOKENS: "Control tokens in texts stay text."}
 
 def explain_error(error: RaylmError) -> str:
     """Returns an error's message for the form."""
-    return add_form_labels(f"{error.where}: {error.problem} {choose_advice(error)}".rstrip())
+    return f"{error.where}: {error.problem} {choose_advice(error)}".rstrip()
 
 
 def choose_advice(error: RaylmError) -> str:
@@ -21,18 +23,22 @@ def choose_advice(error: RaylmError) -> str:
     if isinstance(error, ColumnsError):
         return _advise_roles(error)
     if isinstance(error, LongRowsError):
-        return f"Enter a “{LABELS['max_seq_len']}”: a higher one keeps them, and this one skips them."
+        return "To keep them, raise the max sequence length. To skip them, set it to this limit."
     if not isinstance(error, DataError):
         return ""
     if error.overrides:
         return f"Under Data, choose what to do with “{LABELS[error.overrides[0].partition('=')[0]]}”."
-    return "Fix the file, or change the objective or the role of a column (“not used” leaves it out)."
+    return "Fix the file, or check the objective, the max sequence length and the roles (“not used” drops a column)."
 
 
 def advise_to_fit(overrides: str) -> str:
     """Returns advice for a run that needs too much memory, given the settings with which its plan would fit."""
-    if overrides and not needs_command_line(overrides):
-        return add_form_labels(f"It fits with {overrides}.")
+    names = list_advised_names(TrainConfig)
+    labels = {names.get(key, key): field.label for key, field in FIELDS.items()}
+    changes = [override.partition("=") for override in overrides.split()]
+    if changes and all(name in labels for name, _, _ in changes):
+        settings = " and ".join(f"“{labels[name]}” to {value}" for name, _, value in changes)
+        return f"To make it fit, set {settings}."
     return "Use a smaller model, a lower max sequence length, or a method that needs less memory, such as QLoRA."
 
 

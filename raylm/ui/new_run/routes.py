@@ -20,7 +20,7 @@ from raylm.errors import DataError, RaylmError
 from raylm.evaluation.comparison.statistics import MIN_ROWS
 from raylm.optim.registry import OPTIMIZERS
 from raylm.reports.pages.render import render
-from raylm.ui.fine_tuning.fields import LABELS, add_form_labels
+from raylm.ui.fine_tuning.fields import LABELS
 from raylm.ui.fine_tuning.job_state import FineTuneJob
 from raylm.ui.fine_tuning.jobs import choose_run_dir, find_job
 from raylm.ui.fine_tuning.recipes import (
@@ -118,7 +118,6 @@ def create_router(config: UiConfig) -> APIRouter:
             wanted_name=request.suffix,
             min_verdict_rows=MIN_ROWS,
             wordings=NOTES,
-            add_form_labels=add_form_labels,
             split_sentences=split_sentences,
         )
 

@@ -25,7 +25,6 @@ from raylm.runs.run_dir import MARKER, RunDir
 from raylm.tuning.sweep_dir import SWEEP_FILE
 from raylm.ui.commands.manager import CommandManager
 from raylm.ui.fine_tuning.checks import IMPORT_LOCK
-from raylm.ui.fine_tuning.fields import add_form_labels
 from raylm.ui.fine_tuning.job_state import FineTuneJob
 from raylm.ui.fine_tuning.jobs import find_job_of_run, list_jobs
 from raylm.ui.fine_tuning.state_folder import has_no_link
@@ -191,7 +190,8 @@ def _combine_states(job: FineTuneJob, run: RunState) -> RunState:
         return RunState(name, run.phase if run.name in ("running", "done") else Phase.STARTING)
     if name == "failed":
         command = format_command(["raylm", "train", str(job.folder.yaml), "resume=auto"])
-        return RunState(name, run.phase, add_form_labels(job.error, resume_command=command))
+        advice = f"To continue, click Resume. To change a setting, use Clone run, or add it to this command: {command}"
+        return RunState(name, run.phase, f"{job.error}\n{advice}" if job.has_run else job.error)
     return run if run.name == name else RunState(name, name)
 
 

@@ -9,7 +9,7 @@ from ray.core.generated.common_pb2 import ActorDiedErrorContext
 from ray.exceptions import ActorDiedError, ActorUnavailableError, RaySystemError, WorkerCrashedError
 from ray.train.v2._internal.exceptions import WorkerHealthCheckFailedError
 
-from raylm.errors import CheckpointError, ClusterError, FirstStepError, RunDirError, TrainingError
+from raylm.errors import CheckpointError, ClusterError, DataError, FirstStepError, RunDirError, TrainingError
 from raylm.runs.events import (
     Phase,
     PhaseStart,
@@ -23,6 +23,7 @@ from raylm.training.launch.failures import (
     explain_error,
     find_first_step_crash,
     find_non_retryable_error,
+    is_disk_full,
 )
 from tests.trainer.support import make_config
 
@@ -127,3 +128,10 @@ def test_a_crash_is_retried_only_after_a_step_or_with_a_lost_node(job: WorkerJob
     job.run_dir.ranks.mkdir()
     job.run_dir.stepped.touch()
     assert find_crash(ActorDiedError()) is None
+
+
+def test_a_full_disk_is_recognized_by_the_cause_of_our_own_errors() -> None:
+    error = DataError("a.csv", "line 3 is not valid JSON: No space left on device.")
+    assert not is_disk_full(error)
+    error.__context__ = OSError(errno.ENOSPC, "No space left on device")
+    assert is_disk_full(error)

@@ -80,7 +80,7 @@ def test_a_job_follows_its_run_on_the_command_line(
         assert (run / STOP_FILE).exists()
     assert read_states(api) == ("failed", "failed")  # it was killed
     RunDir(run).failure.write_text("the loss is nan")
-    assert jobs.retrieve(job.path.name).error.message == "the loss is nan"
+    assert jobs.retrieve(job.path.name).error.message.startswith("the loss is nan\n")
     write_attempt(run, file_id)
     append_event(run, PhaseStart(Phase.DONE))
     assert read_states(api) == ("succeeded", "done")
@@ -137,15 +137,12 @@ def test_a_job_that_is_cancelled_in_the_queue(api: Api, job: JobFolder, run: Pat
     assert (newer[1], cancelled[1], cancelled[-1][:2]) == ("newer", "mine", "19")
 
 
-@pytest.mark.parametrize(("advice", "has_command"), [("Try precision=fp32", True), ("Free up disk space", False)])
-def test_a_failed_run_shows_its_command_if_the_form_lacks_a_setting(
-    api: Api, job: JobFolder, advice: str, has_command: bool
-) -> None:
+def test_a_failed_run_shows_the_command_that_continues_it(api: Api, job: JobFolder) -> None:
     job.append("queued")
-    job.append("failed", error=f"It broke. {advice} and continue with resume=auto.")
+    job.append("failed", error="It broke. Try precision=fp32.")
     text = Page(api.http.get("/views/run?name=mine").text).text
-    assert advice in text
-    assert (f"raylm train {job.yaml} resume=auto" in text) == has_command
+    assert "Try precision=fp32." in text
+    assert f"raylm train {job.yaml} resume=auto" in text
 
 
 @pytest.mark.slow

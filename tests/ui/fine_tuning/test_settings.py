@@ -15,7 +15,6 @@ import raylm
 from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.config.ui import UiConfig
-from raylm.errors import ConfigError
 from raylm.optim.registry import OPTIMIZERS
 from raylm.runs.run_dir import HELD_OUT_FILE, RunDir
 from raylm.serving.middleware.asgi import DISCONNECT, Message
@@ -23,6 +22,7 @@ from raylm.training.data.datasets import prepare_data
 from raylm.training.resolve import resolve
 from raylm.ui.fine_tuning.request import JobRequest
 from raylm.ui.fine_tuning.settings import CheckedJob, check_job
+from raylm.ui.folder import RequestError
 from tests.ui.api import Api, connect, make_chats, make_pairs, open_api
 
 
@@ -150,7 +150,7 @@ def test_without_a_list_of_models_only_hub_ids_are_accepted(
     monkeypatch.chdir(tiny_model_dir.parent.parent)
     local = [str(tiny_model_dir), f"{tiny_model_dir.parent.name}/{tiny_model_dir.name}", "usr/lib", "~/m", "../m"]
     for model in [*local, "", "name", "a/b/c", "a/b\n", "$HOME/m", "s3://a/b", "runs/a", "a/b.gguf", "a/b--c"]:
-        with pytest.raises(ConfigError, match="isn't a Hugging Face Hub ID"):
+        with pytest.raises(RequestError, match="isn't a Hugging Face Hub ID"):
             check_job(config, JobRequest(model=model, training_file=file_id))
     with pytest.raises(openai.BadRequestError, match="no-org/no-model: cannot be loaded"):
         connect(config).client.fine_tuning.jobs.create(model="no-org/no-model", training_file=file_id)

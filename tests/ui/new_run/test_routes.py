@@ -18,6 +18,7 @@ from raylm.config.ui import UiConfig
 from raylm.ui.fine_tuning.fields import LABELS
 from raylm.ui.fine_tuning.jobs import find_job
 from raylm.ui.fine_tuning.request import JobRequest
+from raylm.ui.new_run.advice import advise_to_fit
 from raylm.ui.new_run.routes import _compute_plan
 from tests.reports.pages.parsing import NASTY, Page
 from tests.support.workbooks import build_workbook
@@ -92,7 +93,7 @@ def test_the_user_chooses_the_roles_in_an_unclear_file(api: Api) -> None:
     [
         ("text,category\nI lost my key.,Repair\n", "prompt for “text” and response for “category”"),
         ("ticket,x,y\n17,Where is it?,On its way.\n", "prompt for “x” and response for “y”"),
-        ("prompt,response,Image\nWhat is it?,A lamp.,a.jpg\n", "“not used” leaves it out"),
+        ("prompt,response,Image\nWhat is it?,A lamp.,a.jpg\n", "“not used” drops a column"),
     ],
 )
 def test_advice_says_what_the_form_can_set(api: Api, table: str, advice: str) -> None:
@@ -139,7 +140,7 @@ def test_the_preview_explains_each_kind_of_skipped_row(api: Api) -> None:
     request = {"model": api.config.models[0], "training_file": api.upload(table, "a.csv"), "max_seq_len": 128}
     preview = api.http.post("/views/new/preview", json=request).text
     assert "row 102, row 103: has no text" in preview
-    assert re.search(r"row 104: has .* tokens.*Max sequence length", preview)
+    assert re.search(r"row 104: has .* tokens.*max sequence length", preview)
     assert "truncation" not in preview
 
 
@@ -277,6 +278,11 @@ def test_advice_for_the_command_line_is_left_out(
     message = post_preview(api, api.upload(rows), **fields)
     assert problem in message
     assert not re.search("`|command line|kto|truncation|role_map|model.rope", message)
+
+
+def test_the_form_only_advises_settings_that_it_has() -> None:
+    assert "“Method” to qlora and “Strategy” to fsdp" in advise_to_fit("method=qlora strategy=fsdp")
+    assert advise_to_fit("method=qlora gradient_checkpointing=offload") == advise_to_fit("")
 
 
 def test_run_names_keep_any_script() -> None:
