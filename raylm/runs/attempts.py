@@ -62,7 +62,8 @@ class Attempt:
     given: Mapping[str, Any] = field(default_factory=dict)
     """The settings that weren't left at their defaults, by dotted key."""
     measured: Mapping[str, str] = field(default_factory=dict)
-    """What the workers chose for their devices, such as `training.precision`. Empty until they've loaded the model."""
+    """The workers' `device`, and what they chose for it, such as `training.precision`. Empty until they've loaded
+    the model."""
     code: Mapping[str, str] = field(default_factory=dict)
     """Setting that names user code, such as `rollout.rewards` -> the code's digest."""
     commits: Mapping[str, str] = field(default_factory=dict)

@@ -120,7 +120,7 @@ def train_worker(
         return WorkerResult(0, None, unfit_precisions=found.unfit)
     if rank == 0:
         attention = get_attention(strategy.module.model).removeprefix("raylm_")
-        channel.send(Measured({"training.precision": precision, "model.attention": attention}))
+        channel.send(Measured({"device": device.type, "training.precision": precision, "model.attention": attention}))
     strategy.module.packs_sequences = strategy.is_true_on_all_ranks(strategy.module.packs_sequences)
     strategy.module.shares_prefixes = strategy.is_true_on_all_ranks(strategy.module.shares_prefixes)
     group_size = config.training.sequence_parallel_size

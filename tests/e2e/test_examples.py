@@ -15,8 +15,15 @@ from raylm.config.train import TrainConfig
 from raylm.errors import ConfigError
 from raylm.models.vocabulary import NEW_TOKENS_KEY
 from raylm.reports.answers import ShownAnswers, ShownText
-from raylm.training.data.steps import warn_about_run_length
+from raylm.runs.attempts import Attempt, read_attempts
+from raylm.trainer.job import Resources
+from raylm.training.attempt import begin_attempt, open_run
+from raylm.training.data.datasets import prepare_data
+from raylm.training.data.steps import describe_choice, warn_about_run_length
+from raylm.training.planning.hardware import find_planned_machines
+from raylm.training.planning.memory import format_strategy
 from raylm.training.preflight import check_run
+from raylm.training.run import decide_run
 from tests.support.tiny_model import build_tiny_model
 
 ROOT = Path(__file__).parents[2]
@@ -33,6 +40,15 @@ def build_model(folder: Path, num_blocks: int) -> Path:
     )
 
 
+def begin_first_attempt(config: TrainConfig) -> Attempt:
+    """Takes a run as far as its workers' start, on the machines that the plan assumes."""
+    with open_run(check_run(config)) as run:
+        data = prepare_data(run.resolved, run.dir.start, run.scratch, run=run.dir)
+        choices = decide_run(run, data, find_planned_machines(config, memory_gib=24))
+        begin_attempt(run, data, choices, Resources())
+    return read_attempts(run.dir.path)[0]
+
+
 @pytest.fixture(scope="module")
 def tiny(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """One block, because a plan traces every block several times."""
@@ -41,7 +57,7 @@ def tiny(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.mark.parametrize("path", [path for path in EXAMPLES if path != TOOLS], ids=lambda path: path.stem)
 @pytest.mark.integration
-def test_an_example_would_start(
+def test_an_example_starts_as_its_plan_says(
     path: Path, tiny: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.chdir(ROOT)  # its data are named from there
@@ -60,6 +76,14 @@ def test_an_example_would_start(
     assert warn_about_run_length.__name__ not in {record.funcName for record in caplog.records}
     assert plan.fits
     assert plan.trainable_parameters > 0
+
+    attempt = begin_first_attempt(config)
+    used = attempt.load_config()
+    training = used.training
+    assert (plan.steps, plan.global_batch_size) == (attempt.num_steps, training.global_batch_size)
+    assert (plan.strategy, plan.workers) == (format_strategy(used), used.cluster.max_workers)
+    assert plan.gradient_checkpointing == training.gradient_checkpointing
+    assert plan.auto_settings == describe_choice(config, used, on_gpu=plan.device == "cuda")
 
 
 @pytest.mark.integration
