@@ -13,7 +13,7 @@ from raylm.console.progress import watch_run
 from raylm.console.worker_log import record_driver_warnings
 from raylm.data.snapshots.objects import LoadedConfig
 from raylm.errors import UnfitPrecisionError
-from raylm.runs.control import stop_on_signals
+from raylm.runs.control import Interruption, stop_on_signals
 from raylm.runs.events import Activity, Phase, PhaseStart, append_event
 from raylm.runs.kept_rows import keep_rows
 from raylm.runs.naming import claim_output
@@ -71,6 +71,7 @@ def run_training(loaded: LoadedConfig[TrainConfig], *, owns_process: bool = Fals
             write_warnings_to(run.dir)
             resources = find_resources(run.config)
             check_cluster(run.config, run.dir, resources)
+
             data = prepare_data(  # Ray Data; chooses the steps
                 run.resolved, run.dir.start, run.scratch, run=run.dir, always_on_ray=loaded.trains_on_ray_dataset
             )
@@ -81,20 +82,16 @@ def run_training(loaded: LoadedConfig[TrainConfig], *, owns_process: bool = Fals
             with _hold_checked_node(run, resources) as resources:
                 machines = find_machines(run.config, resources)
                 choices = decide_run(run, data, machines)
-            job = begin_attempt(run, data, choices, resources)  # the first change to an earlier run
-            job = link_parents(run.resolved, job)
+
+            job = link_parents(run.resolved, begin_attempt(run, data, choices, resources))  # the first change to a run
             if not job.start_from:
                 note_small_dataset(job.config, round(sum(data.table.count_examples()) * data.scale))
-
             with keep_history_stored(run.dir):
                 with send_metrics(job.config, run.dir.path) as set_status:
-                    is_actor = has_other_processes(job, data, in_process=in_process)
-                    with (
-                        stop_on_signals(run.dir.path) as interruption,
-                        open_supervisor(RunSupervisor, run.dir, is_actor=is_actor) as supervisor,
-                    ):
+                    with _supervise(job, data, in_process=in_process) as (supervisor, interruption):
                         result = launch(run, job, choices, data, machines, supervisor, in_process=in_process)
                     set_status("stopped" if result.stopped else "finished")
+
                     exported = export_trained_model(job, result)
                     append_event(run.dir.path, PhaseStart(Phase.SENDING_METRICS))
                 finished = report_run(run.dir, result, exported)
@@ -152,6 +149,17 @@ def launch(
             append_event(run.dir.path, restart.message)
             choices = restart.choices
             job = restart_attempt(job, choices)
+
+
+@contextmanager
+def _supervise(job: WorkerJob, data: PreparedData, *, in_process: bool) -> Iterator[tuple[Supervisor, Interruption]]:
+    """Yields the run's supervisor, and any signal that asks it to stop."""
+    is_actor = has_other_processes(job, data, in_process=in_process)
+    with (
+        stop_on_signals(job.run_dir.path) as interruption,
+        open_supervisor(RunSupervisor, job.run_dir, is_actor=is_actor) as supervisor,
+    ):
+        yield supervisor, interruption
 
 
 def _run_attempt(job: WorkerJob, data: PreparedData, supervisor: Supervisor, *, in_process: bool) -> WorkerResult:

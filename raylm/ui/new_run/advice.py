@@ -1,9 +1,9 @@
-"""What the form advises. An error's own remedy is for the command line, so the form goes by its type and overrides."""
+"""What the form advises. Remedies that name settings are for the command line, so it goes by type and overrides."""
 
 from raylm.config.names import list_advised_names
 from raylm.config.train import TrainConfig
 from raylm.data.problems import LITERAL_CONTROL_TOKENS
-from raylm.errors import ColumnsError, DataError, LongRowsError, RaylmError
+from raylm.errors import ColumnsError, ConfigError, CustomCodeError, DataError, LongRowsError, RaylmError
 from raylm.ui.fine_tuning.fields import FIELDS, LABELS
 from raylm.ui.folder import RequestError
 
@@ -24,8 +24,10 @@ def choose_advice(error: RaylmError) -> str:
         return _advise_roles(error)
     if isinstance(error, LongRowsError):
         return "To keep them, raise the max sequence length. To skip them, set it to this limit."
-    if not isinstance(error, DataError):
+    if isinstance(error, ConfigError | CustomCodeError):
         return ""
+    if not isinstance(error, DataError):  # such as a gated model, which is fixed on the server rather than by a setting
+        return error.remedy
     if error.overrides:
         return f"Under Data, choose what to do with “{LABELS[error.overrides[0].partition('=')[0]]}”."
     return "Fix the file, or check the objective, the max sequence length and the roles (“not used” drops a column)."
