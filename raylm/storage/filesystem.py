@@ -5,6 +5,7 @@ are not percent-decoded. Options of the file system follow `?` (for s3, those in
 """
 
 import os
+import re
 import time
 from collections.abc import Hashable, Iterator
 from contextlib import contextmanager
@@ -12,6 +13,7 @@ from functools import lru_cache
 from pathlib import Path, PurePath
 from typing import TYPE_CHECKING, Literal
 from urllib.parse import parse_qsl, urlsplit
+from weakref import WeakValueDictionary
 
 from raylm.cluster.ray_jobs import make_job_paths_relative
 from raylm.errors import ON_EVERY_NODE, DataError, StorageError, first_line
@@ -37,6 +39,8 @@ _REUSE_S = 30.0
 """How long new paths get the same client, and so how long an edited credentials file can go unnoticed."""
 _S3_OPTIONS = ("endpoint_override", "region", "scheme", "force_virtual_addressing")
 COMPRESSIONS = {".gz": "gzip", ".zst": "zstd", ".bz2": "bz2"}
+_signed_in: "WeakValueDictionary[int, FileSystem]" = WeakValueDictionary()
+"""Azure clients whose credentials have worked, by `id`."""
 
 
 def get_scheme(path: str) -> str:
@@ -134,7 +138,19 @@ def resolve_filesystem(path: str, *, is_slow: bool = False) -> "tuple[FileSystem
     except (OSError, ValueError, NotImplementedError) as error:  # the last: missing in this build of Arrow
         problem = describe_io_error(error).replace(url, format_path(url))
         raise StorageError(format_path(path), f"cannot be reached: {problem}.", "Check the URL.") from None
+    if system.type_name == "abfs" and not root:  # the URL's host is the account, and its key starts with the container
+        if not key.strip("/"):
+            raise StorageError(format_path(path), "names no container.", "Add /CONTAINER after the host.")
+        return system, key.rstrip("/")
     return system, f"{root.rstrip('/')}/{key}".rstrip("/")
+
+
+def sign_in(system: "FileSystem", path: str) -> None:
+    """Makes an Azure client's first request one that can fail. Without credentials, Arrow 26 aborts the process
+    in any request but the first look into a container."""
+    if system.type_name == "abfs" and id(system) not in _signed_in:
+        system.get_file_info(f"{path.partition('/')[0]}/.raylm")
+        _signed_in[id(system)] = system
 
 
 def read_s3_endpoint() -> dict[str, str]:
@@ -246,6 +262,10 @@ def describe_io_error(error: BaseException) -> str:
     text = error.strerror if isinstance(error, OSError) else None
     text = (text or first_line(error)).removeprefix("google::cloud::Status(")
     text = text.partition(" error_info={")[0].rstrip(".")  # Google's client repeats its message there
+    text = re.sub(r"(://[^\s?]+)\?[^\s']+", r"\1", text)  # Azure's client repeats the signature
+    if "AuthenticationException" in text:
+        variables = "AZURE_TENANT_ID, AZURE_CLIENT_ID and AZURE_CLIENT_SECRET"
+        return f"Azure has no valid credentials. Run `az login`, or set {variables}. {ON_EVERY_NODE}"
     if any(sign in text for sign in _ACCESS_ERRORS) and ON_EVERY_NODE not in text:  # `as_os_error` may have added it
         return f"{text}. Credentials and endpoints come from environment variables. {ON_EVERY_NODE}"
     return text

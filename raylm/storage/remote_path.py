@@ -30,6 +30,7 @@ from raylm.storage.filesystem import (
     get_scheme,
     join_url,
     resolve_filesystem,
+    sign_in,
     with_key,
 )
 from raylm.storage.range_reader import RangeReader
@@ -189,7 +190,7 @@ class RemotePath:
                     file.flush()  # or Arrow would queue the whole file in memory
                     file.write(batch)
 
-        self._change("written", upload)
+        self._send("written", upload)
 
     def copy_to(self, target: "RemotePath") -> None:
         """Has the storage copy the file within its bucket, in one step. S3 allows that up to 5 GiB."""
@@ -204,7 +205,7 @@ class RemotePath:
                 if not is_missing:
                     raise
 
-        target._change("written", copy)
+        target._send("written", copy)
         if is_missing:
             raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), str(self))
 
@@ -219,19 +220,20 @@ class RemotePath:
                 elif info.type.name == "Directory":
                     self._filesystem.delete_dir(self._path)
 
-        self._change("deleted", remove)
+        self._send("deleted", remove)
 
     def _read(self, request: Callable[[], T]) -> T:
-        with self._explain_errors("read"):
-            return send(self.url, request, self._request_info)
+        return self._send("read", request)
 
-    def _change(self, action: str, request: Callable[[], None]) -> None:
-        def check_and_request() -> None:
-            write_check.get()()
-            request()
+    def _send(self, action: str, request: Callable[[], T]) -> T:
+        def check_and_request() -> T:
+            sign_in(self._filesystem, self._path)
+            if action != "read":
+                write_check.get()()
+            return request()
 
         with self._explain_errors(action):
-            send(self.url, check_and_request, self._request_info)
+            return send(self.url, check_and_request, self._request_info)
 
     def _request_info(self) -> "FileInfo":
         return self._filesystem.get_file_info(self._path)

@@ -29,7 +29,8 @@ _URL = re.compile(
 )
 _MANGLED_URL = re.compile(r"(s3a?|gs|gcs|abfss?|hdfs|https?|hf):/(?!/)", re.IGNORECASE)
 _HARMLESS = re.compile(
-    r"\?((endpoint_override|region|revision|scheme|enable_tls|retry_limit_seconds|force_virtual_addressing)=[^&]*(&|$))+"
+    r"\?((endpoint_override|region|revision|scheme|enable_tls|credential_kind|retry_limit_seconds"
+    r"|force_virtual_addressing)=[^&]*(&|$))+"
 )
 """Options of object storage and the Hub that contain no secrets."""
 _ABSOLUTE_PATH = re.compile(r"(?:file:/*|sqlite:/*)?(/[^\s/]+(/.+|\.\S+))")
