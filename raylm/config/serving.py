@@ -1,6 +1,5 @@
 """Configuration for `raylm serve` and `raylm deploy`: the Serve application, and the endpoint that clients use."""
 
-import os
 import re
 from dataclasses import replace
 from typing import Annotated, Any, Literal, Self
@@ -13,7 +12,7 @@ from raylm.config.engine import ENGINE_NAMES, EngineDtype
 from raylm.config.placement import ActorPlacementConfig
 from raylm.config.shared import RopeConfig
 from raylm.config.speculative import SpeculationConfig
-from raylm.storage.filesystem import get_scheme
+from raylm.storage.filesystem import make_absolute
 
 DEFAULT_APP_NAME = "raylm"
 _HOST_NAME = r"[a-z0-9_][a-z0-9_.-]*|\[[0-9a-f:.]+\]"
@@ -24,16 +23,8 @@ _ROUTE_PREFIX = re.compile(r"/|(/\w[\w.-]*)+", re.ASCII)
 """Stricter than Serve, which copies the prefix into the configuration of HAProxy that all applications share."""
 
 Count = Annotated[int, Field(ge=1)]
-
-
-def _make_absolute(location: str) -> str:
-    """Returns an absolute path, so that processes with another working directory find it. URIs such as s3://… do
-    not change."""
-    return location if get_scheme(location) else os.path.abspath(os.path.expanduser(location))
-
-
-AbsoluteLocation = Annotated[Location, Field(min_length=1), AfterValidator(_make_absolute)]
-AbsolutePath = Annotated[LocalPath, Field(min_length=1), AfterValidator(_make_absolute)]
+AbsoluteLocation = Annotated[Location, Field(min_length=1), AfterValidator(make_absolute)]
+AbsolutePath = Annotated[LocalPath, Field(min_length=1), AfterValidator(make_absolute)]
 Bounds = tuple[Annotated[int, Field(ge=0)], Count]
 
 
@@ -146,7 +137,7 @@ class ModelArgs(ActorPlacementConfig):
     @field_validator("template")
     @classmethod
     def make_template_absolute(cls, template: str) -> str:
-        return _make_absolute(template) if template.endswith((".yaml", ".yml")) else template
+        return make_absolute(template) if template.endswith((".yaml", ".yml")) else template
 
     @model_validator(mode="after")
     def check_model(self) -> Self:

@@ -23,7 +23,7 @@ from raylm.runs.run_dir import CONFIG_FILE
 from raylm.runs.storage import open_existing_run
 from raylm.runs.untrusted import check_locations
 from raylm.storage.absolute_paths import make_path_absolute
-from raylm.storage.filesystem import get_scheme, join_url, with_key
+from raylm.storage.filesystem import get_scheme, is_in_bucket, join_url
 from raylm.storage.paths import AnyPath
 from raylm.user_code.imports import is_object_name
 from raylm.utils.formatting import quote_argument
@@ -66,7 +66,7 @@ def choose_output(config: EvaluateConfig, explicit: EvaluateConfig, model: Resol
     is_default = "output" not in config.model_fields_set
     if is_default and model and model.run and get_scheme(model.run):
         uri = join_url(model.run, "evals")
-        has_other_rows = any(with_key(source.path, "") != with_key(uri, "") for source in config.data)
+        has_other_rows = not all(is_in_bucket(source.path, uri) for source in config.data)
         has_own_tasks = any(task.endswith((".yaml", ".yml")) or task.startswith("lm_eval:") for task in config.tasks)
         has_own_model = explicit.against not in ("auto", None)
         has_own_inputs = has_own_model or explicit.task_data or explicit.system or explicit.judge or explicit.rewards

@@ -18,7 +18,6 @@ from pathlib import Path
 import pyarrow as pa
 
 from raylm.config.train import TrainConfig
-from raylm.data.copies.places import is_in_bucket
 from raylm.data.dataset import FileDataset, Use, open_dataset
 from raylm.data.detection.resolve import SourceFile, name_files
 from raylm.data.detection.rows import parse_raw_row
@@ -38,8 +37,8 @@ from raylm.runs.run_dir import RunDir
 from raylm.runs.storage import check_ownership
 from raylm.runs.untrusted import check_locations
 from raylm.storage.arrow_tables import decode_table, encode_table
-from raylm.storage.filesystem import get_scheme
-from raylm.storage.hub_files import HUB_SCHEME
+from raylm.storage.filesystem import is_in_bucket
+from raylm.storage.locations import parse_location
 from raylm.storage.paths import move_file
 from raylm.storage.remote_path import RemotePath
 from raylm.storage.retries import fail_fast
@@ -155,7 +154,7 @@ def _may_copy(path: str, run: RunDir) -> bool:
     read the copy. In a bucket, it can't be made private, so the file has to be there already."""
     if run.uri:
         return is_in_bucket(path, run.uri)
-    return get_scheme(path) != HUB_SCHEME  # runs pin its commit
+    return not parse_location(path).is_published  # runs pin its commit
 
 
 def _parse_pieces(dataset: WindowedDataset, pieces: Sequence[DataPiece]) -> Iterator[tuple[int, RawRow, ParsedRow]]:

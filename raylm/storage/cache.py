@@ -6,6 +6,7 @@ no manifest, so several runs can write at once. raylm can rebuild anything in th
 
 import hashlib
 import logging
+import os
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -13,7 +14,7 @@ from pathlib import Path
 from raylm.cluster.ray_jobs import exclude_from_uploads
 from raylm.errors import DataError
 from raylm.storage.files import get_user_cache, name_user_cache
-from raylm.storage.filesystem import as_os_error, format_path, resolve_location
+from raylm.storage.filesystem import as_os_error, format_path, get_scheme, join_location, resolve_location
 from raylm.storage.paths import AnyPath, delete_path, list_names, parse_path, write_file
 
 logger = logging.getLogger(__name__)
@@ -101,6 +102,12 @@ def resolve_cache_root(setting: bool | str) -> str | None:
     if setting is False:
         return None
     return resolve_location(setting if isinstance(setting, str) else str(get_user_cache("data")))
+
+
+def locate_shared_cache(storage_path: str) -> str:
+    """Returns the cache next to the runs. On a disk, each user has one, since they can't write to another's."""
+    name = CACHE_FOLDER if get_scheme(storage_path) else f"{CACHE_FOLDER}-{os.getuid()}"
+    return resolve_location(join_location(storage_path, name))
 
 
 def _compute_checksum(name: str, content: bytes) -> bytes:

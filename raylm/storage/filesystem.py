@@ -5,6 +5,7 @@ are not percent-decoded. Options of the file system follow `?` (for s3, those in
 """
 
 import os
+import posixpath
 import re
 import time
 from collections.abc import Hashable, Iterator
@@ -62,6 +63,25 @@ def resolve_location(location: str) -> str:
     return location if get_scheme(location) else str(Path(location).expanduser().resolve())
 
 
+def make_absolute(location: str) -> str:
+    """Like `resolve_location`, but keeps links."""
+    return location if get_scheme(location) else os.path.abspath(os.path.expanduser(location))
+
+
+def join_location(folder: str, name: str) -> str:
+    """Returns a name's path or URL in a folder. A name that's a URL or an absolute path stands for itself."""
+    if get_scheme(name) or os.path.isabs(os.path.expanduser(name)):
+        return name
+    return join_url(folder, name) if get_scheme(folder) else os.path.join(folder, name)
+
+
+def locate_beside(file: str, name: str) -> str:
+    """Returns the absolute location that a name in a file stands for. One in a remote file never leads to a disk."""
+    if get_scheme(file) and not get_scheme(name):
+        return with_key(file, posixpath.join(posixpath.dirname(get_object_key(file)), name))
+    return make_absolute(join_location(os.path.dirname(file), name))
+
+
 def make_comparable(location: str) -> PurePath:
     """Returns a form that's equal for all spellings of a location, and tells whether one is inside another."""
     return PurePath(format_path(location) if get_scheme(location) else resolve_location(location))
@@ -111,6 +131,11 @@ def with_key(path: str, key: str) -> str:
     bucket, _, options = split_url(path)
     key = key if get_scheme(path) in WEB_SCHEMES else _escape_key(key)
     return f"{get_scheme(path)}://{bucket}/{key}" + (f"?{options}" if options else "")
+
+
+def is_in_bucket(path: str, uri: str) -> bool:
+    """Returns whether a file is in the same bucket as a URI, at the same endpoint."""
+    return bool(get_scheme(path) and get_scheme(uri)) and with_key(path, "") == with_key(uri, "")
 
 
 def _escape_key(key: str) -> str:

@@ -25,7 +25,7 @@ from raylm.data.snapshots.objects import DataObject, LoadedConfig, load_with_obj
 from raylm.errors import ConfigError, RaylmError, RunDirError, StorageError
 from raylm.runs.control import on_first_signal, warn_if_stop_is_short
 from raylm.runs.run_dir import RunDir
-from raylm.storage.filesystem import get_scheme, join_url
+from raylm.storage.filesystem import get_scheme, join_location
 from raylm.storage.locks import is_locked, work_folder
 from raylm.storage.paths import list_names
 from raylm.storage.urls import hide_secrets
@@ -173,23 +173,17 @@ def choose_output(config: SweepConfig, *, resumes: bool) -> SweepConfig:
         RunDirError: It's unclear which sweep `resume=auto` means.
     """
     shared = flatten_overrides(read_base(config)) | config.set
-    storage = load_config(RunConfig, {"storage_path": shared.get("run.storage_path")}).storage_path
+    storage = load_config(RunConfig, {"storage_path": shared.get("run.storage_path")}).storage_path or ""
     output = config.output
     if output == "auto":
         output = "sweep" if storage else "runs/sweep"
     if config.output == "auto" and not resumes:
         names = itertools.chain([output], (f"{output}-{number}" for number in itertools.count(2)))
-        output = next(name for name in names if _is_free(_place(name, storage)))
-    elif config.output == "auto" and not _is_free(_place(f"{output}-2", storage)):
+        output = next(name for name in names if _is_free(join_location(storage, name)))
+    elif config.output == "auto" and not _is_free(join_location(storage, f"{output}-2")):
         problem = f"could mean {output} or a later sweep, such as {output}-2."
         raise RunDirError("resume=auto", problem, "Set output to the one to continue.")
-    return config.replace({"output": _place(output, storage)})
-
-
-def _place(output: str, storage: str | None) -> str:
-    if not storage or get_scheme(output) or Path(output).expanduser().is_absolute():
-        return output
-    return join_url(storage, output) if get_scheme(storage) else os.path.join(storage, output)
+    return config.replace({"output": join_location(storage, output)})
 
 
 def _is_free(output: str) -> bool:

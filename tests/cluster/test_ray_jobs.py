@@ -16,12 +16,12 @@ from raylm.cluster.ray_jobs import (
     make_job_paths_relative,
     warn_about_job_files,
 )
-from raylm.data.files.listing import fingerprint_file
 from raylm.errors import RunDirError
 from raylm.exporting.save import check_output_folder
 from raylm.runs.attempts import Attempt
 from raylm.runs.opening import open_run_dir
 from raylm.storage.cache import Cache
+from raylm.storage.locations import parse_location
 from raylm.storage.locks import work_folder
 from tests.trainer.support import make_attempt, make_config
 
@@ -57,7 +57,7 @@ def test_a_file_of_a_job_is_compared_by_all_its_bytes_and_not_by_its_time(tmp_pa
         file.parent.mkdir(parents=True)
         file.write_bytes(bytes(2**17) + middle + bytes(2**17))
         os.utime(file, (number, number))
-        return fingerprint_file(str(file))
+        return parse_location(str(file)).read_version()
 
     assert fingerprint(1, b"a") == fingerprint(2, b"a") != fingerprint(3, b"b")
 

@@ -41,7 +41,7 @@ class BlobService(BaseHTTPRequestHandler):
         else:
             self.reply(200, blob)
 
-    do_HEAD = do_GET  # noqa: N815
+    do_HEAD = do_GET
 
     def reply(self, status: int, body: bytes = b"", span: str = "") -> None:
         headers = {"Content-Length": str(len(body)), "Content-Range": span, "ETag": '"1"', "Last-Modified": DATE}

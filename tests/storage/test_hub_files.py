@@ -19,7 +19,7 @@ from raylm.evaluation.questions.harness import read_task
 from raylm.evaluation.questions.tasks import load_tasks
 from raylm.storage import parquet_stream
 from raylm.storage.filesystem import format_path
-from raylm.storage.streams import open_random_access, read_version
+from raylm.storage.locations import parse_location
 from raylm.training.resolve import resolve
 from tests.data.remote_support import FORMATS, LINES, ROWS, paths, read, stopped_by, values_of
 from tests.data.support import make_piece_source
@@ -64,7 +64,7 @@ def test_reading_a_row_group_downloads_only_a_part_of_the_file(hub: FakeHub, mon
     pq.write_table(pa.table({"id": range(1_000_000)}), sink, row_group_size=50_000)
     hub.commit({"train.parquet": sink.getvalue()})
     (path,) = paths("hf://org/rows")
-    with open_random_access(path) as stream:
+    with parse_location(path).open_random_access() as stream:
         assert pq.ParquetFile(stream).read_row_group(7)["id"].to_pylist() == list(range(350_000, 400_000))
     assert hub.sent_bytes < len(sink.getvalue()) / 5
 
@@ -76,7 +76,7 @@ def test_a_run_keeps_its_commit_when_the_branch_moves(hub: FakeHub, tiny_model_d
     old = run.train_files[0].path
     (new,) = paths("hf://org/rows")
     assert values_of(list(read_rows(old))) == values_of(read(*run.config.data.train)) == [{"text": "old"}]
-    assert (read_version(old), read_version(new)) == (first, second)
+    assert (parse_location(old).read_version(), parse_location(new).read_version()) == (first, second)
     assert format_path(old) == format_path(new) == "hf://org/rows/train.txt"
 
 
@@ -123,13 +123,13 @@ def test_a_private_dataset_asks_for_a_token(hub: FakeHub, monkeypatch: pytest.Mo
 @pytest.mark.parametrize("name", ["absent.png", "../a.png"])
 def test_a_file_that_is_not_in_the_commit_is_not_found(hub: FakeHub, name: str) -> None:
     with pytest.raises(FileNotFoundError):
-        open_random_access(f"hf://org/rows/{name}?revision={hub.commit({})}")
+        parse_location(f"hf://org/rows/{name}?revision={hub.commit({})}").open_random_access()
 
 
 @pytest.mark.parametrize("name", ["./a.png", "data/../a.png"])
 def test_an_image_s_relative_path_is_resolved(hub: FakeHub, name: str) -> None:
     commit = hub.commit({"a.png": b"pixels"})
-    with open_random_access(f"hf://org/rows/{name}?revision={commit}") as image:
+    with parse_location(f"hf://org/rows/{name}?revision={commit}").open_random_access() as image:
         assert image.read() == b"pixels"
 
 

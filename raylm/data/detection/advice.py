@@ -31,8 +31,7 @@ from raylm.data.formats.parsed_row import ParsedRow
 from raylm.data.formats.renaming import Columns, fold_name, get_mapped_columns, rename_columns
 from raylm.data.problems import LayoutProblem, as_utf8
 from raylm.errors import ColumnsError, DataError, join_names
-from raylm.storage.filesystem import format_path, get_scheme, get_suffix
-from raylm.storage.hub_files import HUB_SCHEME
+from raylm.storage.filesystem import format_path, get_suffix
 
 Parse = Callable[[RawRow, SourceFile], ParsedRow]
 """Parses a row as the command would. See `as_row_problem` for its errors."""
@@ -135,7 +134,7 @@ def check_content(file: SourceFile, parse: Parse, kind: str, may_omit: MayOmit |
 
 def _check_system_column(file: SourceFile, parse: Parse) -> None:
     """Raises ColumnsError if a column is only taken for the system prompt because of its name."""
-    if not file.checked_columns or get_scheme(file.path) == HUB_SCHEME:
+    if not file.checked_columns or file.location.is_published:
         return
     name = next((name for name, key in file.aliases.items() if key == "system"), "system")
     sample = read_sample(file)

@@ -31,7 +31,7 @@ from raylm.data.detection.image_columns import (
     select_nearest_images,
 )
 from raylm.data.detection.lookalikes import is_passage
-from raylm.data.files.listing import IMAGE_SUFFIX, check_readable, fingerprint_file
+from raylm.data.files.listing import IMAGE_SUFFIX
 from raylm.data.files.readers import LINES, READERS, SHEET_SUFFIXES, TEXT_SUFFIXES, RawRow, ReadOptions, read_rows
 from raylm.data.files.selection import select_files
 from raylm.data.files.spreadsheets import looks_like_table
@@ -41,7 +41,6 @@ from raylm.data.formats.images import (
     IMAGE_VALUES,
     PLACEHOLDER,
     USE_IMAGE_FOLDER,
-    locate_folder,
     locate_message_images,
 )
 from raylm.data.formats.nested_values import has_column
@@ -63,8 +62,8 @@ from raylm.data.problems import RowProblem, UnusedContent
 from raylm.data.schema import MESSAGE_LISTS, parse_if_json
 from raylm.errors import DataError, join_names, suggest_name
 from raylm.storage.endpoints import explain_unnamed, is_named
-from raylm.storage.filesystem import format_path, get_scheme, get_suffix
-from raylm.storage.hub_files import HUB_SCHEME
+from raylm.storage.filesystem import as_data_error, format_path, get_scheme, get_suffix, join_location, make_absolute
+from raylm.storage.locations import Location, parse_location
 from raylm.utils.display import warn_once
 from raylm.utils.formatting import format_count, format_labeled
 
@@ -112,6 +111,11 @@ class SourceFile:
     is_sampled: bool = field(default=True, compare=False)
     checked_columns: frozenset[str] | None = field(default=None, compare=False)
 
+    @property
+    def location(self) -> Location:
+        """Opens and identifies the file."""
+        return parse_location(self.path)
+
     def check_late_content(self, row: ParsedRow, instance: Mapping[str, Any], may_omit: MayOmit | None = None) -> None:
         """Raises UnusedContent if a row leaves out a passage, or content in a column that the file's first rows didn't
         have."""
@@ -129,7 +133,7 @@ class SourceFile:
     def has_passage(self, name: str, value: object) -> bool:
         """Returns whether a cell is content even if the rest of its column looks like metadata. A Hub dataset can't be
         edited, so its first rows decide."""
-        return is_passage(name, value) and get_scheme(self.path) != HUB_SCHEME
+        return is_passage(name, value) and not self.location.is_published
 
     def resolve_images(self, row: ParsedRow) -> ParsedRow:
         """Returns a row whose image paths lead to `image_folder`. Raises RowProblem if one isn't safe to open."""
@@ -201,7 +205,7 @@ def list_files(
             raise DataError(format_path(source.path), problem, remedy)
         check_format(source.format, format_path(source.path))
         selection = select_files(source, setting, for_training=for_training, by_line=by_line)
-        image_folder = locate_folder(source.image_folder) if source.image_folder else ""
+        image_folder = join_location(make_absolute(source.image_folder), "") if source.image_folder else ""
         template = SourceFile("", number, source.format, source.columns, source.weight, image_folder=image_folder)
         has_captions = selection.captions and template.may_find_images and accepts_images and accepts_images()
         sampled: dict[Hashable, SourceFile] = {}
@@ -212,7 +216,8 @@ def list_files(
             if group in sampled:
                 file = replace(sampled[group], path=path, options=file.options, is_sampled=False)
             else:
-                check_readable(path)
+                with as_data_error(path, "read"):
+                    file.location.open().close()
                 file = decide_columns(
                     file,
                     accepts_images,
@@ -368,7 +373,7 @@ def read_first_raw_rows(file: SourceFile, count: int = NUM_FIRST_ROWS) -> list[R
         DataError: The disk or network fails.
     """
     options = file.options
-    version = fingerprint_file(file.path)
+    version = file.location.read_version()
     read = _read_start if version else _read_start.__wrapped__
     rows = read(file.path, replace(options, stop=None), version)
     return rows[: None if options.stop is None else options.stop - options.start][:count]
@@ -395,9 +400,9 @@ def select_sampled_files(files: Sequence[SourceFile]) -> list[SourceFile]:
 
 def _find_sample_group(file: SourceFile, position: int, accepts_images: Callable[[], bool] | None) -> Hashable:
     """Returns a value that's the same for the files in a dataset that are read alike. Only the first one is sampled."""
-    if get_scheme(file.path) == HUB_SCHEME:  # a split's shards share their columns, and reading one downloads it
+    if file.location.is_published:  # a split's shards share their columns, and reading one downloads it
         return 0
-    if get_scheme(file.path) or position < _NUM_FIRST_FILES:  # the index opens the other remote files, in parallel
+    if not file.location.is_on_disk or position < _NUM_FIRST_FILES:  # the index opens the rest, in parallel
         return min(position, _NUM_FIRST_FILES - 1)
     if file.may_find_images and accepts_images and accepts_images():  # any row may be the first one with an image
         return position
@@ -431,7 +436,7 @@ def select_first_local_files(files: Sequence[SourceFile]) -> list[SourceFile]:
     """Returns the first local file of each dataset."""
     first_files: dict[int, SourceFile] = {}
     for file in files:
-        if not get_scheme(file.path):
+        if file.location.is_on_disk:
             first_files.setdefault(file.source, file)
     return list(first_files.values())
 

@@ -30,7 +30,7 @@ from raylm.storage.arrow_tables import PICKLES_PROBLEM, has_pickles
 from raylm.storage.files import LFS_POINTER, LFS_START, is_lfs_pointer
 from raylm.storage.filesystem import as_os_error, describe_io_error, format_path, get_suffix
 from raylm.storage.json_rows import JsonRows
-from raylm.storage.streams import open_random_access
+from raylm.storage.locations import parse_location
 from raylm.storage.text import TextError, decode_start, decode_stream, describe_undecoded, find_encoding, find_undecoded
 
 if TYPE_CHECKING:
@@ -140,7 +140,11 @@ def count_rows(path: str, options: ReadOptions) -> int:
     if get_suffix(path) == ".parquet":
         import pyarrow.parquet as pq
 
-        with suppress(OSError), as_os_error(), open_random_access(path) as stream:  # `read_rows` explains a failure
+        with (
+            suppress(OSError),
+            as_os_error(),
+            parse_location(path).open_random_access() as stream,
+        ):  # `read_rows` explains a failure
             return int(pq.read_metadata(stream).num_rows)
     num_rows = 0
     for row in read_rows(path, replace(options, start=0, stop=None)):
@@ -325,7 +329,7 @@ def _read_text(path: str, options: ReadOptions) -> Iterator[RawRow]:
 def _read_parquet(path: str, options: ReadOptions) -> Iterator[RawRow]:
     import pyarrow.parquet as pq
 
-    with open_random_access(path) as stream:
+    with parse_location(path).open_random_access() as stream:
         reject_lfs_pointer(stream)
         file = pq.ParquetFile(stream, **PARQUET_OPTIONS)
         yield from read_record_batches(
@@ -338,7 +342,7 @@ def _read_arrow(path: str, options: ReadOptions) -> Iterator[RawRow]:
     format."""
     import pyarrow as pa
 
-    with open_random_access(path) as stream:
+    with parse_location(path).open_random_access() as stream:
         reject_lfs_pointer(stream)
         try:
             batches = iter(pa.ipc.open_stream(stream))

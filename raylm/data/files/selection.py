@@ -11,7 +11,7 @@ from dataclasses import dataclass, field, replace
 from functools import cache
 
 from raylm.config.data import SHEET_CHOICES, EvalSourceConfig, SourceConfig
-from raylm.data.files.listing import Listing, fingerprint_file, is_image
+from raylm.data.files.listing import Listing, is_image
 from raylm.data.files.readers import (
     LINES,
     READERS,
@@ -27,6 +27,7 @@ from raylm.data.files.unclear_folders import check_copies, check_skipped_files, 
 from raylm.errors import DataError, first_line, join_names
 from raylm.storage.filesystem import get_suffix
 from raylm.storage.hub_files import download_small_parquet, prepare_dataset
+from raylm.storage.locations import parse_location
 from raylm.utils.display import warn_once
 
 logger = logging.getLogger(__name__)
@@ -191,7 +192,11 @@ def _select_term(
         needs_total = "%" in bounds or "-" in bounds  # train[:1000] shouldn't open every file
         if needs_total:
             prepare_dataset(paths)
-        total = sum(_count_rows(*file, fingerprint_file(file[0])) for file in files) if needs_total else sys.maxsize
+        total = (
+            sum(_count_rows(*file, parse_location(file[0]).read_version()) for file in files)
+            if needs_total
+            else sys.maxsize
+        )
         (rows,) = instruction.to_absolute({name: total})
     except ValueError as error:
         problem = f"split={term} is invalid: {first_line(error).rstrip('.')}."
@@ -206,7 +211,7 @@ def _slice_files(files: Sequence[FilePart], start: int, stop: int) -> Iterator[F
     for path, options in files:
         if stop <= start:
             return
-        num_rows = _count_rows(path, options, fingerprint_file(path))
+        num_rows = _count_rows(path, options, parse_location(path).read_version())
         if start < num_rows:
             yield path, replace(options, start=start, stop=stop if stop < num_rows else None)
         start = max(0, start - num_rows)

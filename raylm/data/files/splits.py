@@ -15,11 +15,11 @@ from typing import Any
 
 import yaml
 
-from raylm.data.files.listing import README, Listing, match_names
+from raylm.data.files.listing import README, Listing
 from raylm.data.files.readers import TEXT_SUFFIXES
 from raylm.errors import DataError, first_line, suggest_name
 from raylm.storage.filesystem import as_os_error, get_suffix
-from raylm.storage.streams import open_object
+from raylm.storage.locations import match_names, parse_location
 
 SAVED_STATE = "state.json"
 """Lists the files of a dataset written by `datasets.save_to_disk`."""
@@ -217,5 +217,5 @@ def _list_saved_files(folder: Listing, prefix: str) -> list[str]:
 
 
 def _read_text(folder: Listing, name: str) -> str:
-    with open_object(folder.locate(name)) as file:
+    with parse_location(folder.locate(name)).open() as file:
         return bytes(file.read()).decode("utf-8-sig", errors="replace")

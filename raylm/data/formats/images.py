@@ -11,8 +11,6 @@ import base64
 import binascii
 import hashlib
 import io
-import os
-import posixpath
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
@@ -29,8 +27,8 @@ from raylm.data.schema import IMAGE_MARK, Message, parse_image_reference
 from raylm.errors import ModelError, RaylmError, first_line, join_names
 from raylm.models.tokenizer import get_placeholder_token
 from raylm.storage.files import LFS_POINTER, is_lfs_pointer
-from raylm.storage.filesystem import describe_io_error, format_path, get_object_key, get_scheme, with_key
-from raylm.storage.streams import open_object
+from raylm.storage.filesystem import describe_io_error, format_path, locate_beside
+from raylm.storage.locations import parse_location
 from raylm.utils.formatting import format_count
 
 if TYPE_CHECKING:
@@ -199,18 +197,7 @@ class ImageTokenExpander:
 
 def locate_image(reference: str, dataset: str) -> str:
     """Returns an image's absolute path or URL. Relative paths start from the `dataset` file's folder."""
-    if reference.startswith("data:") or get_scheme(reference):
-        return reference
-    if get_scheme(dataset):
-        return with_key(dataset, posixpath.join(posixpath.dirname(get_object_key(dataset)), reference))
-    return os.path.abspath(os.path.join(os.path.dirname(dataset), os.path.expanduser(reference)))
-
-
-def locate_folder(folder: str) -> str:
-    """Returns a folder in the form that `locate_image` accepts in place of a dataset file."""
-    if get_scheme(folder):
-        return with_key(folder, posixpath.join(get_object_key(folder), ""))
-    return os.path.join(os.path.abspath(os.path.expanduser(folder)), "")
+    return reference if reference.startswith("data:") else locate_beside(dataset, reference)
 
 
 def locate_message_images(message: Mapping[str, Any], dataset: str) -> Mapping[str, Any]:
@@ -331,7 +318,7 @@ def _read(location: str) -> bytes:
     try:
         if location.startswith("data:"):
             return base64.b64decode(location.partition(",")[2], validate=True)
-        with io.BufferedReader(open_object(location)) as file:
+        with io.BufferedReader(parse_location(location).open()) as file:
             data = file.read(MAX_BYTES + 1)
     except binascii.Error:
         raise RowProblem("is not valid base64.") from None
@@ -341,7 +328,11 @@ def _read(location: str) -> bytes:
         remedy = USE_IMAGE_FOLDER if is_image(location) else f"An image must be {IMAGE_VALUES}."
         raise RowProblem(f"cannot be read: {describe_io_error(error)}.", f"{remedy} {IGNORE_IMAGES}") from None
     except OSError as error:  # bare base64 is too long for a file name
-        remedy = "" if is_image(location) or get_scheme(location) else f"An image must be {IMAGE_VALUES}."
+        remedy = (
+            f"An image must be {IMAGE_VALUES}."
+            if parse_location(location).is_on_disk and not is_image(location)
+            else ""
+        )
         raise RowProblem(f"cannot be read: {describe_io_error(error)}.", remedy) from None
     if is_lfs_pointer(data):
         raise RowProblem(*LFS_POINTER)

@@ -22,8 +22,6 @@ from raylm.data.streaming.window_reader import WindowReader, split_into_windows
 from raylm.data.streaming.windows import sample_rows
 from raylm.data.tokenization.report import DataReport
 from raylm.data.tokenization.table import TokenTable
-from raylm.storage.filesystem import get_scheme
-from raylm.storage.streams import find_size
 from raylm.utils.formatting import format_count
 from raylm.utils.threads import map_in_threads
 
@@ -126,7 +124,7 @@ def _select_counted_files(dataset: FileDataset) -> tuple[list[SourceFile], list[
         files = list(group)
         sizes = [
             MAX_COUNTED_BYTES if size is None else size or 1
-            for size in map_in_threads(find_size, [file.path for file in files])
+            for size in map_in_threads(lambda file: file.location.find_size(), files)
         ]
         cost = sum(map(_estimate_cost, files, sizes))
         step = min(len(files), math.ceil(cost / MAX_COUNTED_BYTES))
@@ -142,4 +140,4 @@ def _estimate_cost(file: SourceFile, size: int) -> int:
     """Returns how many bytes could be read in the time it takes to count a file's rows. Parquet has a footer."""
     if not is_read_in_place(file.path):
         return size
-    return min(size, _REMOTE_FOOTER_BYTES) if get_scheme(file.path) else 1
+    return 1 if file.location.is_on_disk else min(size, _REMOTE_FOOTER_BYTES)

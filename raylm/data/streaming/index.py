@@ -22,7 +22,6 @@ from raylm.config.data import DataConfig
 from raylm.data.copies.columns import RowReader
 from raylm.data.dataset import FileDataset
 from raylm.data.detection.resolve import SourceFile
-from raylm.data.files.listing import fingerprint_file
 from raylm.data.files.readers import RawRow, ReadOptions, has_plain_lines
 from raylm.data.stages import as_stage, from_values, place_reads, stream_values
 from raylm.data.streaming.parquet import ParquetSource, is_read_in_place
@@ -43,9 +42,8 @@ from raylm.data.tokenization.raw_tables import RAW_SCHEMA, select_rows
 from raylm.data.tokenization.table import make_row_keys
 from raylm.errors import DataError
 from raylm.storage.cache import Cache
-from raylm.storage.filesystem import format_path, get_compression, get_scheme, get_suffix
+from raylm.storage.filesystem import format_path, get_compression, get_suffix
 from raylm.storage.hub_files import download_files, is_read_from_cache
-from raylm.storage.streams import find_size
 from raylm.storage.text import START_BYTES
 from raylm.utils.keys import compute_key
 from raylm.utils.threads import map_in_threads
@@ -185,9 +183,10 @@ class PieceSource:
         """Returns whether the pieces must be read on this node, because another one doesn't see their files."""
         import ray
 
-        if any(piece.is_copy or is_read_from_cache(self.files[piece.file].path) for piece in pieces):
+        files = [self.files[index] for index in {piece.file for piece in pieces}]
+        if any(piece.is_copy for piece in pieces) or any(is_read_from_cache(file.path) for file in files):
             return True
-        paths = [path for path in {self.files[piece.file].path for piece in pieces} if not get_scheme(path)]
+        paths = [file.path for file in files if file.location.is_on_disk]
         # Tasks may have another working directory, and a cluster that has scaled to zero has no nodes to ask.
         if not all(map(os.path.isabs, paths)) or (paths and "CPU" not in ray.cluster_resources()):
             return True
@@ -222,7 +221,7 @@ class PieceSource:
 
     def _open_parquet(self, index: int) -> ParquetSource:
         file = self.files[index]
-        return ParquetSource(index, file, compute_key(_read_version(file)), self.config)
+        return ParquetSource(index, file, compute_key(file.location.read_strict_version()), self.config)
 
     def _is_parquet(self, group: tuple[int, ...]) -> bool:
         return all(is_read_in_place(self.files[index].path) for index in group)
@@ -244,9 +243,9 @@ class PieceSource:
     def _plan_tasks(self, group: tuple[int, ...]) -> list[_IndexTask]:
         files = [self.files[index] for index in group]
         if self._is_parquet(group):
-            is_remote = get_scheme(files[0].path) and not is_read_from_cache(files[0].path)
-            return [_IndexTask(group, _REMOTE_FOOTER_COST if is_remote else _LOCAL_FOOTER_COST)]
-        sizes = list(map_in_threads(find_size, [file.path for file in files]))
+            is_cheap = files[0].location.is_on_disk or is_read_from_cache(files[0].path)
+            return [_IndexTask(group, _LOCAL_FOOTER_COST if is_cheap else _REMOTE_FOOTER_COST)]
+        sizes = list(map_in_threads(lambda file: file.location.find_size(), files))
         if None in sizes:
             return [_IndexTask(group)]
         size = sum(filter(None, sizes))
@@ -328,7 +327,7 @@ class PieceSource:
         files = [self.files[index] for index in group]
         if not all(self.cache_roots[index] for index in group):
             return ""
-        versions = list(map_in_threads(_read_version, files))
+        versions = list(map_in_threads(lambda file: file.location.read_strict_version(), files))
         if not all(versions):
             return ""
         sample = [self.config.sample, self.config.split_seed, group] if self.config.sample < 1 else None
@@ -392,13 +391,3 @@ def _is_plain_json_lines(path: str) -> bool:
         return False
     with open_in_place(path, format_path(path)) as stream:
         return has_plain_lines(stream.read(START_BYTES))
-
-
-def _read_version(file: SourceFile) -> str:
-    """Returns `fingerprint_file`. For a local file it adds the time of the last change, which no program can set."""
-    if get_scheme(file.path):
-        return fingerprint_file(file.path)
-    try:
-        return f"{fingerprint_file(file.path)}:{os.stat(file.path).st_ctime_ns}"
-    except OSError as error:
-        raise DataError(format_path(file.path), f"cannot be read: {error.strerror}.") from None

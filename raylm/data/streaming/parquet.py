@@ -30,8 +30,9 @@ from raylm.data.files.table_rows import JSON_COLUMN
 from raylm.data.streaming.pieces import DataPiece, encode_columns, make_change_error, open_in_place
 from raylm.data.tokenization.raw_tables import make_sample_generator
 from raylm.models.files.folder import digest_file
-from raylm.storage.filesystem import WEB_SCHEMES, format_path, get_scheme, get_suffix
+from raylm.storage.filesystem import format_path, get_suffix
 from raylm.storage.hub_files import find_hub_entry, get_commit
+from raylm.storage.locations import parse_location
 from raylm.utils.keys import compute_key
 
 _NUM_SAMPLES = 4
@@ -57,7 +58,7 @@ class _Footer:
 
 def is_read_in_place(path: str) -> bool:
     """Returns whether a file is Parquet with random access, which not every web server offers."""
-    return get_suffix(path) == ".parquet" and get_scheme(path) not in WEB_SCHEMES
+    return get_suffix(path) == ".parquet" and parse_location(path).can_seek
 
 
 @dataclass(frozen=True, slots=True)
@@ -224,12 +225,13 @@ def _identify(path: str, version: str, plain: bool) -> str:
     these are the same wherever they're stored."""
     if _is_large_hub_file(path):
         return compute_key(format_path(path), find_hub_entry(path).blob_id)
+    location = parse_location(path)
     metadata = _read_footer(path, version).metadata
     footer_bytes = metadata.serialized_size + 8  # it ends with its length and "PAR1"
     with open_in_place(path, format_path(path)) as stream:
         size = stream.seek(0, io.SEEK_END)
         if size > _NUM_SAMPLES * _SAMPLE_BYTES and not plain and metadata.schema.names != [JSON_COLUMN]:
-            return compute_key(format_path(path), version) if get_scheme(path) else digest_file(Path(path))
+            return digest_file(Path(path)) if location.is_on_disk else compute_key(format_path(path), version)
         gap = max(_SAMPLE_BYTES, math.ceil(size / _NUM_SAMPLES))
         samples = [(offset, _SAMPLE_BYTES) for offset in range(0, size, gap)]
         if gap > _SAMPLE_BYTES:

@@ -26,7 +26,7 @@ from raylm.data.tokenization.table import compute_row_digest
 from raylm.errors import DataError
 from raylm.storage.arrow_tables import decode_table, encode_table
 from raylm.storage.filesystem import BUFFER_BYTES, as_os_error, describe_io_error, format_path
-from raylm.storage.streams import open_random_access
+from raylm.storage.locations import parse_location
 
 _PIECES_PER_RAY_START = 16
 """One core tokenizes about this many pieces while Ray starts and its tasks import Transformers."""
@@ -121,7 +121,7 @@ def scan_range(file: int, path: str, start: int, stop: int, piece_bytes: int) ->
 def open_in_place(path: str, where: str) -> Iterator[BinaryIO]:
     """Opens a file for random access. Failures within the block become a DataError about `where`."""
     try:
-        with as_os_error(), open_random_access(path) as stream:
+        with as_os_error(), parse_location(path).open_random_access() as stream:
             yield stream
     except RowProblem as problem:
         raise DataError(where, str(problem)) from None

@@ -25,7 +25,8 @@ from raylm.data.row_json import UnusableText, load_json
 from raylm.data.schema import IMAGE_MARK, Message, starts_with_markup, strip_markup_ends
 from raylm.errors import ConfigError, DataError, first_line, join_names, suggest_name
 from raylm.inference.backends.protocol import add_system_prompt
-from raylm.storage.filesystem import format_path, get_scheme, get_suffix
+from raylm.storage.filesystem import format_path, get_suffix
+from raylm.storage.locations import parse_location
 from raylm.utils.keys import compute_key
 
 logger = logging.getLogger(__name__)
@@ -192,7 +193,7 @@ def _use_local_file(name: str, task: TaskConfig, folder: str | None) -> TaskConf
 
 def _resolve_data_path(task: TaskConfig, folder: Path) -> TaskConfig:
     """Makes a local data path relative to the folder of the task's YAML file."""
-    if get_scheme(task.data.path) or task.data.path.startswith(HARNESS):
+    if not parse_location(task.data.path).is_on_disk or task.data.path.startswith(HARNESS):
         return task
     path = folder / Path(task.data.path).expanduser()
     return task.replace({"data.path": str(path)})

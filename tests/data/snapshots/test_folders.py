@@ -11,10 +11,10 @@ import datasets
 import pytest
 
 from raylm.config.generate import GenerateConfig
-from raylm.data.files.listing import fingerprint_file
 from raylm.data.snapshots.folders import SnapshotFolder, count_needed_rows, snapshot_for_results
 from raylm.data.snapshots.objects import DataObject, load_with_objects
 from raylm.errors import DataError
+from raylm.storage.locations import parse_location
 from tests.support.tables import read_dataset
 
 
@@ -58,11 +58,11 @@ def test_equal_rows_keep_their_file_and_other_rows_replace_it_only_after_success
     output = tmp_path / "out.jsonl"
     first = call(output, stream("abc"))
     (file,) = first.glob("*.parquet")
-    fingerprint = fingerprint_file(str(file))
+    fingerprint = parse_location(str(file)).read_version()
     refused = call(output, stream("abd"), is_interrupted=True)
     assert refused != first
     assert call(output, stream("abc")) == first
-    assert fingerprint_file(str(file)) == fingerprint
+    assert parse_location(str(file)).read_version() == fingerprint
     assert list(first.parent.iterdir()) == [first]
     file.write_bytes(file.read_bytes()[:-1])
     assert read_texts(call(output, stream("abc"))) == "abc"

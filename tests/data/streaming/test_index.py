@@ -91,7 +91,7 @@ def test_a_file_without_rows_has_no_pieces(tmp_path: Path, name: str, rows: list
 
 
 def test_an_edit_with_the_same_size_and_time_is_noticed(tmp_path: Path) -> None:
-    """It is in the middle of the file, which `fingerprint_file` does not read."""
+    """It is in the middle of the file, which `read_version` does not read."""
     file = write_rows(tmp_path / "a.jsonl", [{"text": "x" * 2**21}, *make_texts([1]), {"text": "x" * 2**21}])
     source = make_piece_source(tmp_path, file, piece_bytes=2**20)
     before = source.list_pieces()

@@ -11,10 +11,10 @@ import pytest
 
 from raylm.config.data import DataConfig
 from raylm.data.detection.resolve import list_files
-from raylm.data.files.listing import fingerprint_file
 from raylm.data.files.readers import format_position
 from raylm.errors import DataError
 from raylm.storage.filesystem import format_path, resolve_filesystem
+from raylm.storage.locations import parse_location
 from tests.data.remote_support import FORMATS, LINES, ROWS, paths, put, read, stopped_by, values_of
 
 
@@ -140,10 +140,10 @@ def test_google_and_azure_urls_have_their_file_systems() -> None:
 def test_another_object_has_another_fingerprint(bucket: Any) -> None:
     """The test writes two objects of the same size within one second, so their times are equal."""
     put(bucket, "a.jsonl", b'{"text": "a"}\n')
-    before = fingerprint_file("s3://data/a.jsonl")
-    assert fingerprint_file("s3://data/a.jsonl") == before
+    before = parse_location("s3://data/a.jsonl").read_version()
+    assert parse_location("s3://data/a.jsonl").read_version() == before
     put(bucket, "a.jsonl", b'{"text": "b"}\n')
-    assert fingerprint_file("s3://data/a.jsonl") != before
+    assert parse_location("s3://data/a.jsonl").read_version() != before
 
 
 @pytest.mark.slow

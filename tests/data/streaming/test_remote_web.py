@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
-from raylm.data.files.listing import fingerprint_file
 from raylm.data.files.readers import read_rows
 from raylm.errors import DataError
+from raylm.storage.locations import parse_location
 from tests.data.remote_support import FORMATS, LINES, ROWS, SECRET, read, stopped_by, values_of
 from tests.data.support import make_piece_source
 
@@ -96,12 +96,12 @@ def test_another_web_file_has_another_fingerprint(web: Any) -> None:
     address, handler = web
     handler.files["a.jsonl"] = LINES
     path = f"{address}/a.jsonl"
-    assert fingerprint_file(path) == ""
+    assert parse_location(path).read_version() == ""
     seen = set()
     for headers in ({"ETag": "1"}, {"ETag": "2"}, {"Last-Modified": "Thu, 01 Jan 2026 00:00:00 GMT"}):
         handler.headers_of["a.jsonl"] = headers
-        assert fingerprint_file(path) == fingerprint_file(path)
-        seen.add(fingerprint_file(path))
+        assert parse_location(path).read_version() == parse_location(path).read_version()
+        seen.add(parse_location(path).read_version())
     assert len(seen) == 3
 
 
