@@ -37,6 +37,11 @@ class RunConfig(BaseConfig):
     overwrite: bool = False
     """Delete any earlier run in `output` first. Only files that raylm wrote are deleted."""
 
+    @property
+    def storage_uri(self) -> str | None:
+        """`storage_path` if it's in object storage, so that the driver has a working copy of the run."""
+        return self.storage_path if get_scheme(self.storage_path or "") else None
+
     @model_validator(mode="before")
     @classmethod
     def split_uri(cls, values: Any) -> Any:

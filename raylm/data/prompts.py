@@ -115,6 +115,10 @@ class DatasetPrompt:
     expected: str = ""
     ignored_columns: tuple[str, ...] = field(default=(), compare=False)
 
+    def list_messages(self) -> list[Message]:
+        """Returns the turns, or the text as a user's turn."""
+        return list(self.messages) if self.text is None else [{"role": "user", "content": self.text}]
+
 
 @dataclass(frozen=True, slots=True)
 class PromptParser:

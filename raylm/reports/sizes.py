@@ -1,16 +1,11 @@
 """`raylm runs --sizes`: measures the space that runs and caches take."""
 
-import os
 from collections import Counter
-from collections.abc import Iterator
-from contextlib import suppress
 from dataclasses import dataclass
-from pathlib import Path
 
 from raylm.storage.cache import CACHE_FOLDER
 from raylm.storage.files import locate_user_cache
-from raylm.storage.paths import AnyPath
-from raylm.storage.remote_path import RemotePath
+from raylm.storage.paths import AnyPath, list_sizes
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,16 +37,6 @@ def format_size(num_bytes: int) -> str:
 def _measure_entries(folder: AnyPath) -> Counter[str]:
     """Returns the bytes in each of a folder's files and subfolders."""
     sizes = Counter[str]()
-    for name, size in folder.list_sizes().items() if isinstance(folder, RemotePath) else _list_local_sizes(folder):
+    for name, size in list_sizes(folder).items():
         sizes[name.partition("/")[0]] += size
     return sizes
-
-
-def _list_local_sizes(folder: Path) -> Iterator[tuple[str, int]]:
-    """Yields each file's size with the name of the entry that it's in. Only those entries are followed if they're
-    links, since `checkpoints` may lead to a larger disk."""
-    for entry in folder.glob("*"):
-        nested = (Path(parent, name) for parent, _, names in os.walk(entry) for name in names)
-        for file in nested if os.path.isdir(entry) else [entry]:
-            with suppress(OSError):  # a running job deletes its old checkpoints
-                yield entry.name, file.lstat().st_size

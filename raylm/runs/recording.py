@@ -14,7 +14,6 @@ from raylm.runs.attempts import ATTEMPTS_FILE, read_attempts
 from raylm.runs.parents import use_originals
 from raylm.runs.run_dir import RunDir, locate_working_copies
 from raylm.runs.settings import add_defaults
-from raylm.storage.filesystem import get_scheme
 from raylm.storage.paths import write_file
 from raylm.storage.urls import hide_secrets
 from raylm.stored.changes import FORMAT
@@ -46,8 +45,8 @@ def dump_stored_settings(config: TrainConfig) -> dict[str, Any]:
     were kept, training from the run's config.yaml would overwrite its results."""
     config = use_originals(config, Path(config.run.output))
     settings: dict[str, Any] = make_job_paths_relative(hide_secrets(config.model_dump(mode="json")))
-    if config.run.storage_path and get_scheme(config.run.storage_path):  # the working copy's path varies by machine
-        settings["run"]["output"] = config.run.output.removeprefix(f"{locate_working_copies(config.run.storage_path)}/")
+    if uri := config.run.storage_uri:  # the working copy's path varies by machine
+        settings["run"]["output"] = config.run.output.removeprefix(f"{locate_working_copies(uri)}/")
     settings["run"]["overwrite"] = False
     settings["training"]["resume"] = None
     return settings

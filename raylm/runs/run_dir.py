@@ -19,7 +19,7 @@ from raylm.runs.events import EVENTS_FILE
 from raylm.runs.metrics import METRICS_FILE
 from raylm.runs.parents import PARENT_FOLDERS, use_links
 from raylm.storage.files import get_user_cache
-from raylm.storage.filesystem import format_path, get_scheme, join_url
+from raylm.storage.filesystem import format_path, join_url
 from raylm.storage.paths import AnyPath, to_location
 from raylm.storage.remote_path import RemotePath
 
@@ -232,8 +232,7 @@ def locate_run(config: TrainConfig) -> RunDir:
     """
     output = name_output(config)
     path = Path(output).expanduser()
-    storage = config.run.storage_path
-    if storage and get_scheme(storage):
+    if storage := config.run.storage_uri:
         base = locate_working_copies(storage)
         path = base / path
         if not path.is_relative_to(base):
@@ -242,7 +241,7 @@ def locate_run(config: TrainConfig) -> RunDir:
         return RunDir(path, uri=join_url(storage, path.relative_to(base).as_posix()))
     if path.is_absolute():
         return RunDir(path)
-    if storage:
+    if storage := config.run.storage_path:
         base = Path(storage).expanduser()
         if not base.is_absolute():
             raise RunDirError("run.storage_path", f"{storage} is not absolute.", "Use an absolute path.")

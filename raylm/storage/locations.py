@@ -1,7 +1,5 @@
 """Lists, opens and identifies a dataset's files, with one class for each kind of place: disk, object storage, the web
-and the Hub. Callers ask a `Location` for what they need, never for its kind.
-
-Parsing doesn't connect, and a location pickles as its text, so any node can open it with its own credentials.
+and the Hub. Callers ask a `Location` for what they need, never for its kind. Parsing doesn't connect.
 """
 
 import glob

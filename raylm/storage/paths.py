@@ -4,8 +4,10 @@ Parse where a location comes in, and pass the path on. It only becomes text agai
 and nodes that may be unable to connect.
 """
 
+import os
 import shutil
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import TypeVar
 
@@ -35,6 +37,13 @@ def to_location(path: AnyPath) -> str:
     return path.url if isinstance(path, RemotePath) else str(path)
 
 
+def relate_paths(folder: AnyPath, start: AnyPath) -> str:
+    """Returns a folder's path from another, so that both can move together, or "" if either is in a bucket."""
+    if isinstance(folder, Path) and isinstance(start, Path):
+        return os.path.relpath(folder.resolve(), start.resolve())
+    return ""
+
+
 def read_file_version(file: AnyPath) -> str:
     """Returns a string that changes when a file is replaced."""
     if isinstance(file, RemotePath):
@@ -57,6 +66,20 @@ def list_names(folder: AnyPath) -> list[str]:
         return []
 
 
+def list_sizes(folder: AnyPath) -> dict[str, int]:
+    """Returns the bytes in every file below a folder, by relative path. Only links directly in the folder are followed,
+    since a run's `checkpoints` may lead to a larger disk."""
+    if isinstance(folder, RemotePath):
+        return folder.list_sizes()
+    sizes = {}
+    for entry in folder.glob("*"):
+        nested = (Path(parent, name) for parent, _, names in os.walk(entry) for name in names)
+        for file in nested if os.path.isdir(entry) else [entry]:
+            with suppress(OSError):  # a running job deletes its old checkpoints
+                sizes[file.relative_to(folder).as_posix()] = file.lstat().st_size
+    return sizes
+
+
 def write_file(file: AnyPath, data: bytes) -> None:
     """Writes a file so that other processes read either its old or its complete new content."""
     if isinstance(file, RemotePath):
@@ -65,13 +88,15 @@ def write_file(file: AnyPath, data: bytes) -> None:
         write_atomically(file, data)
 
 
-def write_chunks(file: AnyPath, chunks: Chunks) -> None:
-    """Writes a file that needn't fit in memory."""
+def write_chunks(file: AnyPath, chunks: Chunks, *, durable: bool = False) -> None:
+    """Writes a file that needn't fit in memory. A `durable` one survives a power loss."""
     if isinstance(file, RemotePath):
         file.write_chunks(chunks)
     else:
         with file.open("wb") as stream:
             stream.writelines(chunks())
+        if durable:
+            flush_to_disk(file)
 
 
 def move_file(source: AnyPath, target: AnyPath) -> None:

@@ -26,7 +26,6 @@ from raylm.config.sweep import ResourcesConfig
 from raylm.config.train import TrainConfig
 from raylm.errors import ClusterError, ConfigError
 from raylm.optim.registry import get_optimizer_spec
-from raylm.storage.filesystem import get_scheme
 from raylm.trainer.job import Resources
 from raylm.training.launch.nodes import divide_gpus, list_rollout_demands
 from raylm.utils.cores import count_cores, read_requested_threads
@@ -48,8 +47,7 @@ def trains_in_actor(config: TrainConfig) -> bool:
     state would outlive the trial. And in object storage, the actor has to stay with the driver's working copy.
     """
     is_paged = get_optimizer_spec(config.optimizer.name).paged
-    is_stored = get_scheme(config.run.storage_path or "")
-    return config.strategy == "single" and not (config.training.compile is True or is_paged or is_stored)
+    return config.strategy == "single" and not (config.training.compile is True or is_paged or config.run.storage_uri)
 
 
 def find_driver_node() -> Node:

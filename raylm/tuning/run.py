@@ -25,7 +25,7 @@ from raylm.data.snapshots.objects import DataObject, LoadedConfig, load_with_obj
 from raylm.errors import ConfigError, RaylmError, RunDirError, StorageError
 from raylm.runs.control import on_first_signal, warn_if_stop_is_short
 from raylm.runs.run_dir import RunDir
-from raylm.storage.filesystem import get_scheme, join_location
+from raylm.storage.filesystem import join_location
 from raylm.storage.locks import is_locked, work_folder
 from raylm.storage.paths import list_names
 from raylm.storage.urls import hide_secrets
@@ -252,9 +252,9 @@ def _resume(sweep_dir: SweepDir, original: SweepConfig, resumed: SweepConfig, *,
 
 
 def _locate_new_sweep(config: SweepConfig) -> SweepDir:
-    if not get_scheme(config.output):
-        check_shared_folder(config.output, "Use a URI, or an absolute path on shared storage.")
     sweep_dir = SweepDir.locate(config.output)
+    if not sweep_dir.uri:
+        check_shared_folder(config.output, "Use a URI, or an absolute path on shared storage.")
     sweep_dir.check_unused()
     return sweep_dir
 

@@ -31,7 +31,6 @@ from raylm.runs.attempts import read_attempts
 from raylm.runs.trackers.uploader import check_trackers
 from raylm.runs.untrusted import check_locations
 from raylm.storage.absolute_paths import make_path_absolute
-from raylm.storage.filesystem import get_scheme
 from raylm.training.resolve import ResolvedRun, resolve, resolve_with_tokenizer
 from raylm.tuning.earlier_trials import EarlierTrials
 from raylm.tuning.resources import count_local_cpus
@@ -230,10 +229,10 @@ class TrialConfigs:
                 "share a GPU.",
                 "Set gpus_per_worker=1.",
             )
-        storage = merged.run.storage_path  # a folder only decides where the token cache is
+        folder = None if merged.run.storage_uri else merged.run.storage_path  # only decides where the token cache is
         managed = {
             "run.output": str(self.trial_dir(number)),
-            "run.storage_path": self.dir.storage_path or (None if get_scheme(storage or "") else storage),
+            "run.storage_path": self.dir.storage_path or folder,
             "run.overwrite": False,
             "export.enabled": False,
             "checkpoint.keep_last": 1,

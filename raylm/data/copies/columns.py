@@ -29,7 +29,6 @@ from raylm.data.formats.renaming import get_mapped_columns, get_mapped_names, re
 from raylm.data.problems import DropReason, RowProblem, as_row_problem
 from raylm.data.prompts import DatasetPrompt, PromptParser, PromptUse, serialize_reward_arguments
 from raylm.data.row_json import SpelledFloat, load_json
-from raylm.data.schema import Message
 from raylm.utils.keys import compute_key
 
 _DECODER = json.JSONDecoder(parse_float=SpelledFloat)
@@ -104,7 +103,7 @@ class RowReader:
         except Exception:
             return None
         system = {"role": "system", "content": self.config.system}
-        turns = [turn for turn in _list_messages(prompt) if turn != system]
+        turns = [turn for turn in prompt.list_messages() if turn != system]
         return arguments, hash_conversation(turns, [raw.text or ""]).prefixes[-1]
 
     def clear_arguments(self, arguments: str) -> str:
@@ -127,7 +126,7 @@ class RowReader:
         row = self._parser.load(text)
         prompt = self._parser.build_prompt(row, declared_format)
         options = {"tools": list(prompt.tools), "chat_template_kwargs": prompt.chat_template_kwargs}
-        return prompt, serialize_reward_arguments(row, self._parser.load_mapped(text), _list_messages(prompt), options)
+        return prompt, serialize_reward_arguments(row, self._parser.load_mapped(text), prompt.list_messages(), options)
 
     def _read_for_search(self, text: str, declared_format: str) -> object:
         """The search for near duplicates also takes rows without a completion."""
@@ -306,7 +305,3 @@ def _describe(row: ParsedRow) -> tuple[object, ...]:
 def _reject(error: Exception) -> _Rejection:
     problem = as_row_problem(error)
     return _Rejection(problem.reason, str(problem))
-
-
-def _list_messages(prompt: DatasetPrompt) -> list[Message]:
-    return list(prompt.messages) if prompt.text is None else [{"role": "user", "content": prompt.text}]

@@ -31,7 +31,7 @@ from raylm.data.streaming.pieces import DataPiece, encode_columns, make_change_e
 from raylm.data.tokenization.raw_tables import make_sample_generator
 from raylm.models.files.folder import digest_file
 from raylm.storage.filesystem import format_path, get_suffix
-from raylm.storage.hub_files import find_hub_entry, get_commit
+from raylm.storage.hub_files import find_hub_entry
 from raylm.storage.locations import parse_location
 from raylm.utils.keys import compute_key
 
@@ -205,7 +205,7 @@ def _replace_views(field: pa.Field) -> pa.Field:
 
 
 def _is_large_hub_file(path: str) -> bool:
-    return bool(get_commit(path)) and find_hub_entry(path).size > _NUM_SAMPLES * _SAMPLE_BYTES
+    return parse_location(path).is_published and find_hub_entry(path).size > _NUM_SAMPLES * _SAMPLE_BYTES
 
 
 @lru_cache(maxsize=32)

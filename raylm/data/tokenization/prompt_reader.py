@@ -17,7 +17,6 @@ from raylm.data.formats.parsed_row import describe_column
 from raylm.data.formats.renaming import fold_name
 from raylm.data.problems import DropReason, RowProblem, UnusedRow, as_row_problem
 from raylm.data.prompts import DatasetPrompt, PromptOptions, PromptParser, serialize_reward_arguments
-from raylm.data.schema import Message
 from raylm.data.tokenization.prompt_encoder import PromptEncoder
 from raylm.data.tokenization.row_tokenizer import TOKENS_SCHEMA
 from raylm.data.tokenization.source import TokenizerSource
@@ -82,7 +81,7 @@ class PromptReader:
             is_chat = prompt.text is None
             ids, reward_arguments = self._encode_prompt(row, parser.load_mapped(raw["text"]), prompt)
             system = {"role": "system", "content": parser.system}
-            hashes = hash_conversation([turn for turn in _list_messages(prompt) if turn != system], [raw["text"]])
+            hashes = hash_conversation([turn for turn in prompt.list_messages() if turn != system], [raw["text"]])
             columns["omitted"] = [describe_column(name) for name in prompt.ignored_columns if not self._use.uses(name)]
         except Exception as error:
             row_problem = as_row_problem(error)
@@ -109,7 +108,7 @@ class PromptReader:
         self, row: Mapping[str, Any], mapped: Mapping[str, Any], prompt: DatasetPrompt
     ) -> tuple[list[int], str]:
         """Returns the token IDs of a row's prompt, and the arguments of reward functions as JSON text."""
-        messages = _list_messages(prompt)
+        messages = prompt.list_messages()
         options = {"tools": list(prompt.tools), "chat_template_kwargs": prompt.chat_template_kwargs}
         texts = [value for name, value in row.items() if fold_name(name) == "prompt" and isinstance(value, str)]
         if any(map(self._encoder.is_rendered, texts)):
@@ -125,7 +124,3 @@ class PromptReader:
             problem = f"has {len(ids)} tokens, more than {limit} = {self._max_tokens}."
             raise UnusedRow(DropReason.TOO_LONG, problem, len(ids))
         return ids, serialize_reward_arguments(row, mapped, messages, options)
-
-
-def _list_messages(prompt: DatasetPrompt) -> list[Message]:
-    return list(prompt.messages) if prompt.text is None else [{"role": "user", "content": prompt.text}]

@@ -24,7 +24,7 @@ from raylm.runs.events import read_start_time
 from raylm.runs.outputs import stage_output
 from raylm.runs.run_dir import HELD_OUT_FILE
 from raylm.storage.files import write_atomically
-from raylm.storage.paths import AnyPath, parse_path, to_location
+from raylm.storage.paths import AnyPath, parse_path, relate_paths, to_location
 from raylm.storage.urls import hide_folders
 from raylm.stored.reader import Stored
 
@@ -100,7 +100,7 @@ def write_evaluation_report(
     )
     folder = output / name_folder(f"report-{'-vs-'.join(reversed(report.models))}", report)
     files = report.files if isinstance(output, Path) else hide_folders(report.files)
-    links = {model: link for model, run in runs.items() if (link := _relate(parse_path(run), folder))}
+    links = {model: link for model, run in runs.items() if (link := relate_paths(parse_path(run), folder))}
     # Only after naming the folder, which a repeat must find again.
     report = replace(report, files=files, time=time.time(), runs=links)
     with stage_output(folder, may_exist=True) as staged:
@@ -139,7 +139,7 @@ def add_evaluation_to_run(
     run = parse_path(model.run)
     has_users_rows = bool(explicit.data or explicit.tasks or explicit.suite)
     has_the_rows = not isinstance(run, Path) and list(files) == [to_location(run / HELD_OUT_FILE)]
-    link = _relate(report.parent, run)
+    link = relate_paths(report.parent, run)
     try:
         is_own_folder = isinstance(run, Path) and run.stat().st_uid == os.geteuid()
         names = dict.fromkeys(name_dataset(job.name) for job in jobs)
@@ -151,13 +151,6 @@ def add_evaluation_to_run(
             update_run_report(run, RunEvaluation(step=model.step, datasets=datasets))
     except Exception as error:  # the run's report is optional, so not even a bug in it may cost the verdict
         logger.warning("The results couldn't be added to the run's own report: %s", error)
-
-
-def _relate(folder: AnyPath, start: AnyPath) -> str:
-    """Returns a folder's path from another, so that both can move together, or "" if either is in a bucket."""
-    if isinstance(folder, Path) and isinstance(start, Path):
-        return os.path.relpath(folder.resolve(), start.resolve())
-    return ""
 
 
 def _collect_dataset(

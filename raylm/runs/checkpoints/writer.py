@@ -207,9 +207,7 @@ class CheckpointWriter:
                 size += len(chunk)
                 self.written_bytes += len(chunk)
 
-        write_chunks(path, serialize)
-        if self._durable and isinstance(path, Path):
-            flush_to_disk(path)
+        write_chunks(path, serialize, durable=self._durable)
         return {"bytes": size, "header_bytes": len(header), "header_sha256": hashlib.sha256(header).hexdigest()}
 
     def _complete(self, folder: AnyPath, target: AnyPath, meta: CheckpointMeta) -> None:
