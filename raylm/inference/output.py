@@ -15,9 +15,9 @@ from raylm.data.files.readers import read_rows
 from raylm.errors import DataError
 from raylm.inference import excel
 from raylm.storage.filesystem import BUFFER_BYTES, format_path, get_scheme
+from raylm.storage.locations import parse_location
 from raylm.storage.paths import AnyPath, move_file, parse_path, to_location
 from raylm.storage.remote_path import RemotePath
-from raylm.storage.streams import open_object
 from raylm.storage.urls import hide_secrets, to_local_path
 
 if TYPE_CHECKING:
@@ -130,5 +130,5 @@ def _read_output(file: dict[str, str]) -> Iterator[dict[str, Any]]:
 def read_output_rows(path: AnyPath) -> Iterator[dict[str, Any]]:
     """Yields the lines of an output."""
     path = locate_lines(path)
-    with io.BufferedReader(open_object(to_location(path)), BUFFER_BYTES) as file:
+    with io.BufferedReader(parse_location(to_location(path)).open(), BUFFER_BYTES) as file:
         yield from map(json.loads, gzip.GzipFile(fileobj=file) if path.name.endswith(".gz") else file)

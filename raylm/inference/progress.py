@@ -8,7 +8,7 @@ from pathlib import Path
 
 from raylm.console.progress import show_phases
 from raylm.data.detection.resolve import SourceFile
-from raylm.storage.filesystem import get_scheme, get_suffix
+from raylm.storage.filesystem import get_suffix
 from raylm.utils.display import ProgressLine, ShowProgress
 from raylm.utils.formatting import format_speed
 
@@ -106,7 +106,7 @@ class RowProgress:
 
 def _count_rows_quickly(file: SourceFile) -> int | None:
     """Returns the number of rows of a local Parquet file, or of lines of a local text file that is not compressed."""
-    if get_scheme(file.path):
+    if not file.location.is_on_disk:
         return None
     try:
         if get_suffix(file.path) == ".parquet":

@@ -18,7 +18,7 @@ from raylm.data.prompts import PromptParser, is_trained_bare
 from raylm.data.templates.resolve import AUTO, PLAIN
 from raylm.errors import ConfigError, DataError
 from raylm.models.files.export_record import ExportRecord
-from raylm.storage.filesystem import get_scheme, get_suffix
+from raylm.storage.filesystem import get_suffix
 from raylm.utils.formatting import format_labeled
 
 logger = logging.getLogger(__name__)
@@ -71,8 +71,8 @@ def check_text_files(dataset: FileDataset) -> None:
     Only the start of a remote or very large file is read. A line of JSON Lines can fail on its own.
     """
     files = [file for file in dataset.files if get_suffix(file.path) in (".json", *SHEET_SUFFIXES, *TEXT_SUFFIXES)]
-    local = dataset.copy_with(files=tuple(file for file in files if not get_scheme(file.path)))
-    remote = [file for file in files if get_scheme(file.path) and file.is_sampled]
+    local = dataset.copy_with(files=tuple(file for file in files if file.location.is_on_disk))
+    remote = [file for file in files if not file.location.is_on_disk and file.is_sampled]
     local_rows = ((local.files[number], raw) for number, raw in local.read_searched_rows())
     remote_rows = ((file, raw) for file in remote for raw in read_first_raw_rows(file))
     for file, raw in chain(local_rows, remote_rows):

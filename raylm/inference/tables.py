@@ -21,7 +21,6 @@ from raylm.errors import DataError
 from raylm.inference.answers import Line
 from raylm.inference.fingerprint import read_file_versions
 from raylm.storage.filesystem import format_path, get_suffix
-from raylm.storage.streams import open_random_access
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -109,7 +108,7 @@ def _read_file(file: SourceFile, max_rows: int) -> pa.Table:
     is_readable = any(row.text for row in rows) and all(row.index >= 0 for row in rows)
     if get_suffix(file.path) != ".parquet" or find_digest(_get_folder(file)) or not is_readable:
         return _build_table(list(map(_load_row, rows)))
-    with open_random_access(file.path) as stream:
+    with file.location.open_random_access() as stream:
         table = pq.ParquetFile(stream).read()
     return table.slice(file.options.start, len(rows)).replace_schema_metadata()
 

@@ -18,7 +18,6 @@ from raylm.config.rollout import RewardConfig
 from raylm.config.train import TrainConfig
 from raylm.config.trainer import LoraConfig
 from raylm.data.detection.resolve import SourceFile
-from raylm.data.files.listing import fingerprint_file
 from raylm.models.files.download import fetch_adapter, fetch_model, read_model_version
 from raylm.models.files.folder import digest_file, list_code_files, list_model_files, locate_model, read_json
 from raylm.models.files.generation_config import GENERATION_FILE
@@ -26,6 +25,7 @@ from raylm.models.files.hub_snapshot import INDEX_FILE, find_downloaded_commit, 
 from raylm.models.files.weight_sample import sample_weights
 from raylm.models.lora.files import adopt_adapter_settings
 from raylm.storage.filesystem import get_scheme
+from raylm.storage.locations import parse_location
 from raylm.storage.paths import parse_path
 from raylm.storage.urls import hide_secrets
 from raylm.user_code.code_files import find_code_files
@@ -87,7 +87,7 @@ def fingerprint_content(content: Model | Code | File | SourceFile) -> str:
         return _fingerprint_code(content.names)
     if isinstance(content, File):
         return digest_file(Path(content.path).expanduser())
-    return fingerprint_file(content.path)
+    return parse_location(content.path).read_version()
 
 
 def fingerprint_template(setting: str) -> str | None:

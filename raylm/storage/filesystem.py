@@ -5,6 +5,8 @@ are not percent-decoded. Options of the file system follow `?` (for s3, those in
 """
 
 import os
+import posixpath
+import re
 import time
 from collections.abc import Hashable, Iterator
 from contextlib import contextmanager
@@ -12,6 +14,7 @@ from functools import lru_cache
 from pathlib import Path, PurePath
 from typing import TYPE_CHECKING, Literal
 from urllib.parse import parse_qsl, urlsplit
+from weakref import WeakValueDictionary
 
 from raylm.cluster.ray_jobs import make_job_paths_relative
 from raylm.errors import ON_EVERY_NODE, DataError, StorageError, first_line
@@ -37,6 +40,8 @@ _REUSE_S = 30.0
 """How long new paths get the same client, and so how long an edited credentials file can go unnoticed."""
 _S3_OPTIONS = ("endpoint_override", "region", "scheme", "force_virtual_addressing")
 COMPRESSIONS = {".gz": "gzip", ".zst": "zstd", ".bz2": "bz2"}
+_signed_in: "WeakValueDictionary[int, FileSystem]" = WeakValueDictionary()
+"""Azure clients whose credentials have worked, by `id`."""
 
 
 def get_scheme(path: str) -> str:
@@ -56,6 +61,25 @@ def format_path(path: str) -> str:
 def resolve_location(location: str) -> str:
     """Returns a path as an absolute one without links, even if it doesn't exist. A URL is returned unchanged."""
     return location if get_scheme(location) else str(Path(location).expanduser().resolve())
+
+
+def make_absolute(location: str) -> str:
+    """Like `resolve_location`, but keeps links."""
+    return location if get_scheme(location) else os.path.abspath(os.path.expanduser(location))
+
+
+def join_location(folder: str, name: str) -> str:
+    """Returns a name's path or URL in a folder. A name that's a URL or an absolute path stands for itself."""
+    if get_scheme(name) or os.path.isabs(os.path.expanduser(name)):
+        return name
+    return join_url(folder, name) if get_scheme(folder) else os.path.join(folder, name)
+
+
+def locate_beside(file: str, name: str) -> str:
+    """Returns the absolute location that a name in a file stands for. One in a remote file never leads to a disk."""
+    if get_scheme(file) and not get_scheme(name):
+        return with_key(file, posixpath.join(posixpath.dirname(get_object_key(file)), name))
+    return make_absolute(join_location(os.path.dirname(file), name))
 
 
 def make_comparable(location: str) -> PurePath:
@@ -109,6 +133,11 @@ def with_key(path: str, key: str) -> str:
     return f"{get_scheme(path)}://{bucket}/{key}" + (f"?{options}" if options else "")
 
 
+def is_in_bucket(path: str, uri: str) -> bool:
+    """Returns whether a file is in the same bucket as a URI, at the same endpoint."""
+    return bool(get_scheme(path) and get_scheme(uri)) and with_key(path, "") == with_key(uri, "")
+
+
 def _escape_key(key: str) -> str:
     """Keeps a name from a listing or a row from adding options, such as another endpoint, to a URL."""
     return key.replace("?", "%3F")
@@ -134,7 +163,19 @@ def resolve_filesystem(path: str, *, is_slow: bool = False) -> "tuple[FileSystem
     except (OSError, ValueError, NotImplementedError) as error:  # the last: missing in this build of Arrow
         problem = describe_io_error(error).replace(url, format_path(url))
         raise StorageError(format_path(path), f"cannot be reached: {problem}.", "Check the URL.") from None
+    if system.type_name == "abfs" and not root:  # the URL's host is the account, and its key starts with the container
+        if not key.strip("/"):
+            raise StorageError(format_path(path), "names no container.", "Add /CONTAINER after the host.")
+        return system, key.rstrip("/")
     return system, f"{root.rstrip('/')}/{key}".rstrip("/")
+
+
+def sign_in(system: "FileSystem", path: str) -> None:
+    """Makes an Azure client's first request one that can fail. Without credentials, Arrow 26 aborts the process
+    in any request but the first look into a container."""
+    if system.type_name == "abfs" and id(system) not in _signed_in:
+        system.get_file_info(f"{path.partition('/')[0]}/.raylm")
+        _signed_in[id(system)] = system
 
 
 def read_s3_endpoint() -> dict[str, str]:
@@ -246,6 +287,10 @@ def describe_io_error(error: BaseException) -> str:
     text = error.strerror if isinstance(error, OSError) else None
     text = (text or first_line(error)).removeprefix("google::cloud::Status(")
     text = text.partition(" error_info={")[0].rstrip(".")  # Google's client repeats its message there
+    text = re.sub(r"(://[^\s?]+)\?[^\s']+", r"\1", text)  # Azure's client repeats the signature
+    if "AuthenticationException" in text:
+        variables = "AZURE_TENANT_ID, AZURE_CLIENT_ID and AZURE_CLIENT_SECRET"
+        return f"Azure has no valid credentials. Run `az login`, or set {variables}. {ON_EVERY_NODE}"
     if any(sign in text for sign in _ACCESS_ERRORS) and ON_EVERY_NODE not in text:  # `as_os_error` may have added it
         return f"{text}. Credentials and endpoints come from environment variables. {ON_EVERY_NODE}"
     return text

@@ -31,7 +31,6 @@ from raylm.models.files.download import fetch_model
 from raylm.models.files.folder import resolve_model_folder
 from raylm.models.files.generation_config import read_declared_end_ids
 from raylm.models.files.weight_sample import read_matrix_rows
-from raylm.storage.filesystem import get_scheme
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -204,7 +203,7 @@ def _select_ends_in_data(end_ids: list[int], dataset: FileDataset) -> list[int]:
     """
     files = dataset.files
     tokenizer = dataset.tokenizer
-    if len(files) > _MAX_FILES or any(get_scheme(file.path) for file in files):
+    if len(files) > _MAX_FILES or not all(file.location.is_on_disk for file in files):
         return end_ids
     used_ids = {tokenizer.eos_token_id}
     tokens = dict(zip(end_ids, tokenizer.convert_ids_to_tokens(end_ids), strict=True))
