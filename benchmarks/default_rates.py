@@ -26,7 +26,6 @@ from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.data.batching.batch import PackedBatch, collate
 from raylm.errors import TrainingError
-from raylm.models.files.folder import resolve_model_folder
 from raylm.models.gradient_checkpointing import resolve_checkpointing
 from raylm.models.load import load_model
 from raylm.models.sizes import list_head_dims
@@ -63,7 +62,7 @@ class Outcome:
 
 def read_batches(file: Path, num_rows: int, rows_per_batch: int) -> list[PackedBatch]:
     """Returns short questions with the loss on their intents. A chat template would more than double the tokens."""
-    tokenizer = load_tokenizer(resolve_model_folder(SMOLLM2))
+    tokenizer = load_tokenizer(SMOLLM2)
     rows = pd.read_csv(file)
     rows = rows[rows["text"].str.len() <= MAX_QUESTION_CHARS].sample(num_rows, random_state=0)
     input_ids = []

@@ -75,7 +75,6 @@ def _work(method: str, options: argparse.Namespace) -> None:
     from raylm.config.shared import ModelConfig
     from raylm.config.train import TrainConfig
     from raylm.config.trainer import LoraConfig, OptimizerConfig
-    from raylm.models.files.folder import resolve_model_folder
     from raylm.models.load import load_model
     from raylm.models.lora.apply import add_lora
     from raylm.objectives.module import LossModule
@@ -88,7 +87,7 @@ def _work(method: str, options: argparse.Namespace) -> None:
 
     torch.set_num_threads(options.threads)
     device = torch.device("cpu")
-    folder = resolve_model_folder(SMOLLM2)
+    folder = SMOLLM2
     model = load_model(ModelConfig(path=SMOLLM2), device)
     if method == "LoRA":
         model = add_lora(model, LoraConfig(rank=128, alpha=256), seed=0)

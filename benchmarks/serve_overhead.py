@@ -30,7 +30,6 @@ import psutil
 sys.path.insert(0, str(Path(__file__).parents[1]))
 from benchmarks.rounds import NUM_ROUNDS, Step, take_turns
 from benchmarks.serve_startup import KEY, NAME, SMOLLM2, Server, launch_server
-from raylm.models.files.folder import resolve_model_folder
 from tests.support.tiny_model import build_tiny_model
 
 SETTLE_S = 1.5
@@ -173,7 +172,7 @@ def main() -> None:
     rounds: dict[str, dict[str, list[float]]] = defaultdict(dict)
     with tempfile.TemporaryDirectory() as scratch:
         for model in options.models:
-            folder = write_tiny_model(Path(scratch, "tiny")) if model == "tiny" else resolve_model_folder(SMOLLM2)
+            folder = write_tiny_model(Path(scratch, "tiny")) if model == "tiny" else SMOLLM2
             launches = {kind: launch_server(kind, folder) for kind in kinds}
             if model == "tiny":
                 launches["gateway"] = launch_server("raylm", folder, "gateway=always")

@@ -27,7 +27,6 @@ sys.path.insert(0, str(Path(__file__).parents[1]))
 from benchmarks.rounds import NUM_ROUNDS, ROOT, summarize_rounds, take_turns
 from raylm.cluster.ray_internals import skip_cloud_detection
 from raylm.config.serving import ServeConfig
-from raylm.models.files.folder import resolve_model_folder
 from raylm.serving.application import make_replica_environment
 from raylm.utils.cores import count_cores
 from tests.support.ports import free_port
@@ -185,7 +184,7 @@ def main() -> None:
         run_ray_llm(options.ray_llm_server[0], int(options.ray_llm_server[1]))
         return
     servers = ["raylm", "vLLM", "ray.serve.llm"] if options.ray_llm else ["raylm", "vLLM"]
-    folder = resolve_model_folder(SMOLLM2)
+    folder = SMOLLM2
     results = take_turns({name: partial(measure_server, name, folder) for name in servers}, options.rounds)
     print(
         json.dumps({"rounds": {label: summarize_rounds(results, itemgetter(label)) for label in results["raylm"][0]}})

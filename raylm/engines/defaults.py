@@ -16,8 +16,8 @@ from raylm.config.engine import count_engine_gpus, spans_nodes
 from raylm.engines.fp32_support import has_latent_attention
 from raylm.engines.versions import has_vllm_0_36
 from raylm.errors import ClusterError
-from raylm.models.files.download import fetch_model
-from raylm.models.files.folder import is_embedding_model, read_config_json
+from raylm.models.files.folder import is_embedding_model
+from raylm.models.files.opened import open_model
 from raylm.models.remote_code import needs_own_code
 
 logger = logging.getLogger(__name__)
@@ -66,7 +66,7 @@ def prepare_engine(folder: str, arguments: Mapping[str, Any], *, use_gpu: bool) 
             # With full CUDA graphs, vLLM refuses to start unless it has room for the states of `max_num_seqs`
             # sequences, which is 256 or more by default: 12 GiB for Qwen3.5-27B (vllm-project/vllm#34094).
             defaults["compilation_config"] = {"cudagraph_mode": "PIECEWISE"}
-    elif not has_latent_attention(read_config_json(folder, arguments.get("revision"))):
+    elif not has_latent_attention(open_model(folder, arguments.get("revision")).config):
         defaults["block_size"] = CPU_BLOCK_SIZE  # the kernels of latent attention may dictate their own
     changes = {name: value for name, value in defaults.items() if arguments.get(name) is None}
     if arguments.get("trust_remote_code"):
@@ -106,7 +106,7 @@ def _may_need_own_code(folder: str, arguments: Mapping[str, Any]) -> bool:
     if arguments.get("hf_config_path") or isinstance(speculation, str) or speculation.get("model"):
         return True
     revision = arguments.get("revision")
-    if is_embedding_model(fetch_model(folder, revision, weights=False)):
+    if is_embedding_model(open_model(folder, revision).fetch()):
         return True  # the built-in config would ignore nomic-embed-text-v2-moe's RoPE base
     tokenizer = arguments.get("tokenizer") or folder
     tokenizer_revision = arguments.get("tokenizer_revision") or revision
@@ -120,7 +120,7 @@ def _drafts_faster_on_v1(speculation: Mapping[str, Any] | str) -> bool:
         return False
     if speculation.get("method") != "draft_model" or not speculation.get("model"):
         return False
-    draft = read_config_json(speculation["model"], speculation.get("revision"))
+    draft = open_model(speculation["model"], speculation.get("revision")).config
     mixes_layers = len(set(draft.get("layer_types") or ())) > 1 or draft.get("cache_implementation") == "hybrid"
     return not (mixes_layers or "vision_config" in draft)
 
@@ -150,5 +150,4 @@ def _measure_free_shares(num_gpus: int) -> list[float]:
 
 def _has_recurrent_state(folder: str, revision: str | None) -> bool:
     """Returns whether a model has Mamba or linear-attention layers. They all have a setting for their convolution."""
-    config = read_config_json(folder, revision)
-    return any("conv" in key.split("_") for key in config.get("text_config") or config)
+    return any("conv" in key.split("_") for key in open_model(folder, revision).text_config)

@@ -6,8 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from raylm.models.files.folder import read_config_json
-from raylm.models.files.weight_sizes import read_weight_sizes
+from raylm.models.files.opened import open_model
 from raylm.models.sizes import LAYERS_WITHOUT_ATTENTION, get_head_dim, list_layer_configs
 
 if TYPE_CHECKING:
@@ -53,10 +52,10 @@ def read_footprint(folder: str, arguments: Mapping[str, Any], *, has_bf16: bool 
         arguments: Engine arguments under vLLM's names.
         has_bf16: Whether the GPU supports bf16. Without it, some models need fp32.
     """
-    revision = arguments.get("revision")
     try:
-        file_bytes = sum(read_weight_sizes(folder, revision).values())
-        return estimate_footprint(read_config_json(folder, revision), file_bytes, arguments, has_bf16=has_bf16)
+        model = open_model(folder, arguments.get("revision"))
+        file_bytes = sum(model.read_weight_sizes().values())
+        return estimate_footprint(model.config, file_bytes, arguments, has_bf16=has_bf16)
     except Exception as error:  # the Hub's errors have no common class, and vLLM knows more configs than we do
         logger.debug("%s: could not estimate its size (%s)", folder, type(error).__name__)
         return None
@@ -69,14 +68,14 @@ def estimate_footprint(
     from transformers import CONFIG_MAPPING, PreTrainedConfig
 
     from raylm.models.files.dequantize import get_quantization
-    from raylm.models.precision import choose_precision
+    from raylm.models.precision import overflows_in_fp16
 
     text = config_json.get("text_config") or config_json.get("transformer_layer_config") or config_json
     is_known = text.get("model_type") in CONFIG_MAPPING  # its class fills in the sizes that the file leaves out
     config = (CONFIG_MAPPING[text["model_type"]] if is_known else PreTrainedConfig).from_dict(dict(text))
     layers = list_layer_configs(config)
-    precision = choose_precision(arguments.get("dtype") or "auto", config, on_gpu=True, has_bf16=has_bf16)
-    value_bytes = 4 if precision in ("fp32", "float32") else 2
+    dtype = arguments.get("dtype") or "auto"
+    value_bytes = 4 if dtype == "float32" or (dtype == "auto" and not has_bf16 and overflows_in_fp16(text)) else 2
     quantization = get_quantization(config_json)
     num_tables = 1 if getattr(config, "tie_word_embeddings", False) else 2
     num_in_tables = num_tables * getattr(config, "vocab_size", 0) * config.hidden_size

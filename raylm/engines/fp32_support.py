@@ -5,7 +5,6 @@ from collections.abc import Mapping
 from typing import Any
 
 from raylm.engines.footprint import BITSANDBYTES
-from raylm.engines.precision import describe_model_type
 from raylm.errors import ConfigError
 
 FP32_NAMES = ("float32", "float")
@@ -63,7 +62,7 @@ def check_fp32_support(
         problem += ", which is the only precision that suits this model here"
     choice = f"Set {setting}=bfloat16"
     if on_gpu:
-        overflows = overflows_in_fp16(describe_model_type(config_json))
+        overflows = overflows_in_fp16(config_json)
         choice += " (on an Ampere or newer GPU)" if overflows else " (float16 on a T4 or RTX 20 series GPU)"
     choices = [f"{choice}, which is less accurate."]
     if obstacle == _ADAPTER:

@@ -5,7 +5,7 @@ from typing import Any
 
 from raylm.engines.versions import ignores_attention_adapters
 from raylm.errors import ModelError
-from raylm.models.files.folder import read_config_json
+from raylm.models.files.opened import open_model
 from raylm.models.lora.files import SERVE_MERGED
 
 _WITHOUT_LORA = (
@@ -17,7 +17,7 @@ _WITHOUT_LORA = (
 
 def check_vllm_lora_support(model: str, engine: Mapping[str, Any]) -> None:
     """Raises ModelError if vLLM doesn't support LoRA for a model (folder or Hub ID) with these engine arguments."""
-    for name in read_config_json(model, engine.get("revision")).get("architectures") or ():
+    for name in open_model(model, engine.get("revision")).config.get("architectures") or ():
         if name.startswith(_WITHOUT_LORA) and "model_impl" not in engine:
             raise ModelError(model, f"vLLM cannot use an adapter with a {name}.", SERVE_MERGED)
         if ignores_attention_adapters(name):

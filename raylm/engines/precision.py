@@ -1,7 +1,4 @@
-"""Chooses the precision for inference, for every command and backend.
-
-`auto` avoids two kinds of precision: those that spoil the model (models/rounding.py), and those that round away the
-fine-tuning update, for which its export got a wider dtype (exporting/read_back.py). A model's record names both.
+"""Applies `choose_precision` to an engine's settings, for every command and backend.
 
 Without a record, a model that's stored in bf16 is trusted to run in it. On a GPU, one that's stored in fp16 keeps that,
 which costs nothing. On a CPU, the alternative is fp32, so the model is measured first.
@@ -10,17 +7,13 @@ vLLM can't run every model in fp32: see fp32_support.py.
 """
 
 import logging
-from collections.abc import Collection, Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from collections.abc import Collection, Sequence
 
 from raylm.config.inference import InferenceConfig
 from raylm.errors import ModelError
-from raylm.models.files.export_record import MIN_KEPT_RATIO, ExportRecord, find_record
-from raylm.models.files.folder import has_score_head, read_config_json
+from raylm.models.files.export_record import MIN_KEPT_RATIO, find_record
+from raylm.models.files.opened import ModelFiles, open_model
 from raylm.utils.formatting import format_percent
-
-if TYPE_CHECKING:
-    from transformers import PreTrainedConfig
 
 logger = logging.getLogger(__name__)
 
@@ -41,34 +34,29 @@ def choose_inference_precision(
 
     Args:
         configs: With each `model` resolved to a folder, URI or Hub ID.
-        keep_update: Whether to avoid precisions that round away a fine-tuning update.
         may_measure: Whether this machine may download and run a model that has no record.
-        unfit: More precisions to avoid.
     """
-    from raylm.models.precision import choose_precision, overflows_in_fp16
+    from raylm.models.precision import choose_precision  # imports PyTorch
 
     if configs[-1].dtype != "auto":
         return SHORT_NAMES[configs[-1].dtype]
-    avoided = set(unfit)
-    for config in configs:
-        for record in _find_records(config):
-            avoided |= record.list_harmful_precisions(keep_update=keep_update)
-    if may_measure and has_bf16 and not on_gpu and "bf16" not in avoided:
-        avoided.update(*(find_unfit_precisions(config, may_measure=True) for config in configs))
-    config_jsons = list(map(_read_config, configs))
-    strictest = max(map(describe_model_type, config_jsons), key=overflows_in_fp16)
-    preferred = "fp16" if "float16" in map(_get_stored_dtype, config_jsons) else None
-    return choose_precision("auto", strictest, on_gpu=on_gpu, has_bf16=has_bf16, unfit=avoided, preferred=preferred)
+    models = [files for config in configs for files in _open_files(config)]
+    precision = choose_precision(
+        "auto", models, has_bf16=has_bf16, has_fp16=on_gpu, unfit=unfit, keep_update=keep_update, keep_fp16=True
+    )
+    if precision != "bf16" or on_gpu or not may_measure:
+        return precision
+    return "fp32" if any("bf16" in find_unfit_precisions(config, may_measure=True) for config in configs) else "bf16"
 
 
 def find_unfit_precisions(config: InferenceConfig, *, may_measure: bool) -> tuple[str, ...]:
     """Returns the precisions that are known to spoil a model, from its records or from a measurement on the CPU."""
-    recorded = [record.unfit_precisions for record in _find_records(config) if record.unfit_precisions is not None]
-    if recorded:
-        return tuple(precision for precisions in recorded for precision in precisions)
-    config_json = _read_config(config)
-    is_trusted = _get_stored_dtype(config_json) == "bfloat16" or config_json.get("quantization_config")
-    if is_trusted or not may_measure or has_score_head(config_json.get("architectures")):
+    model, *adapters = _open_files(config)
+    recorded = [find_record(files.fetch()).unfit_precisions for files in (model, *adapters)]
+    if any(precisions is not None for precisions in recorded):
+        return tuple(precision for precisions in recorded for precision in precisions or ())
+    is_trusted = model.stored_dtype == "bfloat16" or model.config.get("quantization_config")
+    if is_trusted or not may_measure or model.has_score_head:
         return ()
 
     from raylm.models.rounding import measure_model_files
@@ -77,15 +65,6 @@ def find_unfit_precisions(config: InferenceConfig, *, may_measure: bool) -> tupl
         return measure_model_files(config.source) or ()
     except ModelError:  # such as an embedding model, or one that only vLLM can load
         return ()
-
-
-def describe_model_type(config_json: Mapping[str, Any]) -> "PreTrainedConfig":
-    """Returns a config with only the model's type, which also works for models that only vLLM can load."""
-    from transformers import PreTrainedConfig
-
-    hf_config = PreTrainedConfig()
-    hf_config.model_type = (config_json.get("text_config") or {}).get("model_type") or config_json.get("model_type", "")
-    return hf_config
 
 
 def warn_if_harmful(model: str, dtype: str, *, revision: str | None = None) -> None:
@@ -107,16 +86,6 @@ def warn_if_harmful(model: str, dtype: str, *, revision: str | None = None) -> N
         logger.warning("%s keeps only %s of the fine-tuning update in %s. Set dtype=auto.", dtype, kept, model)
 
 
-def _find_records(config: InferenceConfig) -> list[ExportRecord]:
-    """Returns the records of a model and of its adapter, if it has one."""
-    records = [find_record(config.model, config.revision)]
-    return [*records, find_record(config.adapter)] if config.adapter else records
-
-
-def _read_config(config: InferenceConfig) -> dict[str, Any]:
-    return read_config_json(config.model, config.revision)
-
-
-def _get_stored_dtype(config_json: Mapping[str, Any]) -> str | None:
-    parts = (config_json, config_json.get("text_config") or {})
-    return next((part[key] for part in parts for key in ("dtype", "torch_dtype") if part.get(key)), None)
+def _open_files(config: InferenceConfig) -> list[ModelFiles]:
+    """Returns a model and its adapter, if it has one."""
+    return [open_model(path, config.revision) for path in (config.model, config.adapter) if path]

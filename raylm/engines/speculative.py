@@ -13,9 +13,9 @@ from typing import Any
 from raylm.config.speculative import SpeculationConfig
 from raylm.engines.versions import has_vllm_0_36, supports_unequal_vocabularies
 from raylm.errors import ConfigError, ModelError
-from raylm.models.files.download import fetch_model
-from raylm.models.files.folder import is_adapter, locate_model, read_config_json, resolve_model_folder
+from raylm.models.files.folder import is_adapter
 from raylm.models.files.hub_snapshot import is_snapshot, resolve_commit
+from raylm.models.files.opened import locate_model, open_model
 from raylm.models.mtp import MTP_KEYS
 from raylm.models.rope import get_max_positions
 
@@ -87,7 +87,7 @@ def make_speculative_config(
     Downloads the configurations and tokenizers of models on the Hub.
 
     Args:
-        target: Hub ID or folder of the model, as returned by `resolve_model_folder`.
+        target: Hub ID or folder of the model.
         max_model_len: Maximum number of tokens of a request, by default the model's.
 
     Raises:
@@ -98,7 +98,7 @@ def make_speculative_config(
         raise ConfigError("speculation.method", f"{config.method} needs a GPU.", "On a CPU, use suffix or draft_model.")
     if config.method == "suffix" and not has_vllm_0_36():
         config = _fit_to_arctic_inference(config)
-    target_config = read_config_json(target)
+    target_config = open_model(target).config
     if config.method == "mtp" and config.model is None and target_config and not _has_mtp_layers(target_config):
         raise ModelError(
             "speculation.method",
@@ -108,12 +108,12 @@ def make_speculative_config(
         )
     if config.model is None:
         return config.build_speculative_config(use_gpu=use_gpu)
-    draft = config.model if is_snapshot(Path(config.model)) else resolve_model_folder(config.model)
-    if is_adapter(fetch_model(draft, weights=False)):
+    draft = config.model if is_snapshot(Path(config.model)) else locate_model(config.model)
+    if is_adapter(open_model(draft).fetch()):
         raise ModelError(
             _WHERE, f"{config.model} is a LoRA adapter, not a full model.", "Merge it: raylm adapter merge"
         )
-    draft_config = read_config_json(draft)
+    draft_config = open_model(draft).config
     settings = _fit_to_block(config, draft_config).build_speculative_config(draft, use_gpu=use_gpu)
     if not target_config or not draft_config:  # Mistral's own format has no config.json
         return settings
@@ -270,7 +270,7 @@ def _check_hidden_size(
 
 def _read_vocabulary(model: str) -> dict[int, str] | None:
     """Returns the text of each token id, including added tokens, or None without a tokenizer.json."""
-    file = Path(fetch_model(model, weights=False)) / "tokenizer.json"
+    file = open_model(model).fetch() / "tokenizer.json"
     if not file.is_file():
         return None
     from tokenizers import Tokenizer

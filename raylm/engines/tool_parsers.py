@@ -11,8 +11,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from raylm.models.files.download import fetch_model
 from raylm.models.files.folder import read_json
+from raylm.models.files.opened import open_model
 from raylm.models.template_defaults import remove_default_system
 
 FALLBACK_PARSER = "hermes"
@@ -98,7 +98,7 @@ def supports_auto_tool_choice(parser: str, engine: Mapping[str, Any], folder: st
 def find_tokenizer_folder(model: str, engine: Mapping[str, Any]) -> str:
     """Returns the folder with the tokenizer and chat template of a model (folder or Hub ID)."""
     revision = engine.get("tokenizer_revision") or engine.get("revision")
-    return fetch_model(str(engine.get("tokenizer") or model), revision, weights=False)
+    return str(open_model(str(engine.get("tokenizer") or model), revision).fetch())
 
 
 def lacks_chat_template(model: str, engine: Mapping[str, Any]) -> bool:

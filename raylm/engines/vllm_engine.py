@@ -21,9 +21,9 @@ from raylm.engines.tokenizer import make_tokenizer_options
 from raylm.engines.tool_parsers import find_tokenizer_folder
 from raylm.engines.vllm_errors import explain_start_error, find_start_error
 from raylm.errors import ConfigError, MissingVllmError, ModelError, suggest_name
-from raylm.models.files.download import ONLY_PICKLE, fetch_model
-from raylm.models.files.folder import read_config_json
+from raylm.models.files.download import ONLY_PICKLE
 from raylm.models.files.hub_snapshot import has_only_pickles, is_hub_id, list_snapshot
+from raylm.models.files.opened import ModelFiles, open_model
 from raylm.models.lora.files import check_cpu_lora_support, round_up_lora_rank
 from raylm.models.rope import build_rope_overrides
 from raylm.models.tokenizer import load_tokenizer
@@ -95,9 +95,9 @@ def choose_engine_dtype(
         ConfigError: It's float32, and vLLM can't run the model in that.
     """
     revision = options.get("revision")
-    config_json = read_config_json(model, revision)
+    config_json = open_model(model, revision).config
     if for_rollouts:
-        config_json = config_json | {"quantization_config": None}
+        config_json = {**config_json, "quantization_config": None}
     is_auto = dtype == "auto"
     if is_auto:
         config = InferenceConfig.model_construct(model=model, revision=revision, adapter=adapter)
@@ -123,13 +123,10 @@ def has_engine_bf16(*, on_gpu: bool) -> bool:
     return torch.bfloat16 in current_platform.supported_dtypes if on_gpu else has_native_bf16(torch.device("cpu"))
 
 
-def check_cpu_kernels(model: str, folder: str) -> None:
-    """Raises ModelError if vLLM has no kernel for a quantized model on this CPU, and warns if the kernel is poor.
-
-    Args:
-        model: Name for the messages.
-    """
-    quantization = read_config_json(folder).get("quantization_config") or {}
+def check_cpu_kernels(files: ModelFiles) -> None:
+    """Raises ModelError if vLLM has no kernel for a quantized model on this CPU, and warns if the kernel is poor."""
+    model = files.location
+    quantization = files.config.get("quantization_config") or {}
     formats = {quantization.get("format"), quantization.get("quant_method")}
     if formats & {"pack-quantized", "float-quantized", "awq", "gptq", "fp8"} and cpu_lacks("avx512f"):
         remedy = "Use a GPU, or the model in bf16."
@@ -150,7 +147,7 @@ def check_vllm(model: str, revision: str | None = None) -> None:
     """Raises MissingVllmError if vLLM is not installed, and ModelError if it lacks torchvision for this model."""
     if reason := explain_missing_vllm():
         raise MissingVllmError(model, "cannot be loaded, because vLLM is not installed.", reason)
-    if find_spec("torchvision") is None and _needs_torchvision(read_config_json(model, revision)):
+    if find_spec("torchvision") is None and _needs_torchvision(open_model(model, revision).config):
         remedy = "Install the build that matches your PyTorch: see docs/vision.md."
         raise ModelError(model, "needs torchvision to run on vLLM, even for text.", remedy)
 
@@ -162,7 +159,7 @@ def check_hub_weights(model: str, engine: Mapping[str, Any]) -> None:
         model: A folder or URI is not checked again (`locate_model`).
         engine: The options under vLLM's names.
     """
-    folder = Path(fetch_model(model, engine.get("revision"), weights=False))
+    folder = open_model(model, engine.get("revision")).fetch()
     if is_hub_id(model) and has_only_pickles(list_snapshot(model, folder)):
         raise ModelError(model, *ONLY_PICKLE)
 
@@ -272,9 +269,9 @@ def load_engine(
     options = options or {}
     revision = options.get("revision")
     check_vllm(folder, revision)
-    files = fetch_model(folder, revision, weights=False)
+    files = open_model(folder, revision)
     if not use_gpu:
-        check_cpu_kernels(folder, files)
+        check_cpu_kernels(files)
         if options.get("enable_lora"):
             check_cpu_lora_support(folder, revision)
     shorten_socket_paths()
@@ -305,7 +302,7 @@ def load_engine(
             return AsyncLLMEngine.from_engine_args(AsyncEngineArgs(**engine_args))
         return LLM(**engine_args)
     except (ValueError, RuntimeError, OSError) as error:
-        unknown = explain_unknown_type(folder, read_config_json(files), error)
+        unknown = explain_unknown_type(folder, files.config, error)
         reason = (asynchronous and find_start_error()) or _extract_reason(error)
         raise unknown or explain_start_error(folder, reason) from None
 

@@ -14,14 +14,8 @@ from typing import TYPE_CHECKING
 import torch
 from torch import Tensor
 
-from raylm.models.files.weight_files import (
-    FileLayout,
-    StoredTensor,
-    find_main_dtype,
-    get_file_layout,
-    list_weight_files,
-    read_headers,
-)
+from raylm.models.files.folder import list_weight_files
+from raylm.models.files.weight_files import FileLayout, StoredTensor, find_main_dtype, get_file_layout, read_headers
 from raylm.storage.files import locate_user_cache
 from raylm.utils.display import details
 from raylm.utils.formatting import format_count

@@ -21,6 +21,7 @@ from raylm.cluster.ray_jobs import exclude_from_uploads
 from raylm.config.train import TrainConfig
 from raylm.data.templates.final_space import trim_generation_prompt
 from raylm.data.templates.resolve import AUTO, find_end_tokens, get_default_template, load_chat_template
+from raylm.data.tokenization.source import locate_tokenizer
 from raylm.errors import CheckpointError, ModelError
 from raylm.exporting.read_back import (
     TrainedModel,
@@ -33,12 +34,11 @@ from raylm.exporting.save import export_adapter, resolve_export_dtype
 from raylm.exporting.shards import iterate_merged_tensors, iterate_unique_tensors
 from raylm.exporting.weight_change import sample_tensors
 from raylm.models.files.export_record import DatasetLayout, ExportRecord
-from raylm.models.files.folder import resolve_model_folder, write_model_folder
+from raylm.models.files.writing import write_model_folder
 from raylm.models.load import load_for_sharding, read_stored_dtype
 from raylm.models.prepare import prepare_model
 from raylm.models.remote_code import reset_attention
 from raylm.models.structure import unwrap_model
-from raylm.models.tokenizer import load_tokenizer
 from raylm.models.vision import write_image_options
 from raylm.objectives.module import LossModule
 from raylm.reports.model_card import write_model_card
@@ -86,11 +86,7 @@ def prepare_export_tokenizer(
         uses_fallback: See `Attempt.uses_fallback_template`.
     """
     model_config = config.model
-    tokenizer = tokenizer or load_tokenizer(
-        resolve_model_folder(model_config.path, needs_weights=False),
-        revision=model_config.revision,
-        trust_remote_code=model_config.trust_remote_code,
-    )
+    tokenizer = tokenizer or locate_tokenizer(model_config).load()
     data = config.data
     has_new_defaults = tokenizer.chat_template and (data.chat_template_kwargs or data.system)
     own_template = get_default_template(tokenizer)

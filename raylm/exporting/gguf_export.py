@@ -5,12 +5,15 @@ import sys
 from dataclasses import dataclass
 from pathlib import Path
 
+from raylm.config.shared import ModelConfig
 from raylm.errors import ModelError
 from raylm.exporting.gguf_tokenizer import NeedsConverterError
 from raylm.exporting.gguf_writer import check_gguf_architecture, check_gguf_target, write_gguf
 from raylm.exporting.modelfile import write_modelfile
-from raylm.exporting.source import resolve_dequantized_folder
 from raylm.models.files.export_record import find_record
+from raylm.models.files.hub_snapshot import resolve_commit
+from raylm.models.files.opened import locate_model
+from raylm.models.files.weight_files import is_converted, resolve_weights_folder
 from raylm.runs.outputs import stage_output
 from raylm.runs.resolve import resolve_model
 from raylm.storage.paths import AnyPath, read_file_size, to_location
@@ -48,8 +51,12 @@ def run_gguf_export(model: str, output: AnyPath, gguf_type: str) -> GgufResult:
     file = output if isinstance(output, Path) else Path(output.name)  # for suggested commands, which can't use a URI
     resolved = resolve_model(model, for_publishing=True)
     logger.info("converting %s", resolved)
+    path = locate_model(resolved.require_weights())
+    source = ModelConfig(path=path, revision=resolve_commit(path))
     try:
-        folder = resolve_dequantized_folder(resolved, check_gguf_architecture)
+        if is_converted(source):  # before the download and the conversion
+            check_gguf_architecture(source)
+        folder = Path(resolve_weights_folder(source))
         safe_types = _list_safe_types(folder)
         if gguf_type == "auto":
             gguf_type = safe_types[0]

@@ -16,9 +16,9 @@ from raylm.config.shared import ModelConfig
 from raylm.errors import ModelError, first_line, suggest_name
 from raylm.exporting.gguf_tokenizer import NeedsConverterError, write_gguf_tokenizer
 from raylm.models.files.export_record import find_record
-from raylm.models.files.folder import has_score_head, read_json
+from raylm.models.files.folder import has_score_head, list_weight_files, read_json
 from raylm.models.files.generation_config import list_eos_token_ids
-from raylm.models.files.weight_files import list_weight_files, read_headers
+from raylm.models.files.weight_files import read_headers
 from raylm.models.load import check_not_quantized, load_model_config
 from raylm.models.rope import get_max_positions, get_original_positions
 from raylm.models.sizes import get_head_dim

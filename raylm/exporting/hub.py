@@ -1,12 +1,14 @@
 """`raylm export --push`: uploads a model to the Hugging Face Hub."""
 
 import logging
+from pathlib import Path
 
 from raylm.errors import ModelError, first_line
-from raylm.exporting.source import resolve_source_folder
 from raylm.models.files.export_record import RECORD_FILE
 from raylm.models.files.folder import list_code_files, list_model_files
+from raylm.models.files.hub_snapshot import resolve_commit
 from raylm.models.files.licenses import is_own_file, list_licenses
+from raylm.models.files.opened import locate_model, resolve_local_model
 from raylm.runs.resolve import resolve_model
 
 logger = logging.getLogger(__name__)
@@ -23,7 +25,8 @@ def upload_model(model: str, repository: str) -> str:
     from huggingface_hub import HfApi
 
     resolved = resolve_model(model, for_publishing=True)
-    folder = resolve_source_folder(resolved)
+    path = locate_model(resolved.require_weights())
+    folder = Path(resolve_local_model(path, resolve_commit(path)))
     logger.info("uploading %s", resolved)
     api = HfApi()
     try:

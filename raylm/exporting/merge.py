@@ -19,10 +19,9 @@ from raylm.exporting.read_back import TrainedModel, export_and_read_back, load_m
 from raylm.exporting.save import check_output_folder, check_savable, resolve_export_dtype
 from raylm.exporting.shards import iterate_merged_tensors
 from raylm.exporting.weight_change import sample_tensors
-from raylm.models.files.download import fetch_adapter
 from raylm.models.files.export_record import find_record
-from raylm.models.files.folder import resolve_model_folder
 from raylm.models.files.hub_snapshot import resolve_commit
+from raylm.models.files.opened import fetch_adapter, locate_model
 from raylm.models.files.weight_files import find_original_files
 from raylm.models.load import load_model_config
 from raylm.models.lora.apply import untie_adapted
@@ -106,7 +105,7 @@ def _merge(location: str | Path, output: Path, base: str | None, dtype: str) -> 
             base, "is quantized, so an adapter cannot be merged into it.", "Pass the original model with --base."
         )
     has_tokenizer = (adapter / "tokenizer_config.json").is_file()  # plain PEFT saves none
-    tokenizer = load_tokenizer(str(adapter) if has_tokenizer else resolve_model_folder(base), revision=revision)
+    tokenizer = load_tokenizer(str(adapter) if has_tokenizer else locate_model(base), revision=revision)
     check_savable(str(adapter), tokenizer.save_pretrained)
     ends = find_end_tokens(tokenizer, str(adapter))
     find_original_files(base_config, download=True)

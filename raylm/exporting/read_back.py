@@ -25,8 +25,8 @@ from raylm.exporting.overflow import fits_in_fp16
 from raylm.exporting.save import encode_sample_chat, export_model
 from raylm.exporting.weight_change import Samples, measure_kept_fraction, sample_tensors
 from raylm.models.files.export_record import MIN_KEPT_RATIO, ExportRecord
-from raylm.models.files.folder import write_model_folder
 from raylm.models.files.weight_files import get_fp32_names
+from raylm.models.files.writing import write_model_folder
 from raylm.models.load import load_for_sharding
 from raylm.models.lora.load import load_exact_weights, read_peft_config
 from raylm.models.precision import overflows_in_fp16
@@ -189,7 +189,7 @@ def _predict_fractions(trained: TrainedModel, samples: Samples, requested: str) 
         fractions[dtype] = fraction
     hf_config = trained.model.config
     # A vision tower can overflow too, and the sample chat doesn't reach it.
-    if requested != "fp16" and (overflows_in_fp16(hf_config) or accepts_images(hf_config)):
+    if requested != "fp16" and (overflows_in_fp16(hf_config.to_dict()) or accepts_images(hf_config)):
         fractions["fp16"] = 0.0
     return fractions
 

@@ -19,11 +19,11 @@ from raylm.cluster.ray_jobs import check_outlasts_job
 from raylm.config.shared import ModelConfig
 from raylm.errors import ModelError, first_line
 from raylm.exporting.shards import iterate_unique_tensors, write_model
-from raylm.models.files.download import fetch_model
-from raylm.models.files.folder import get_loaded_commit, write_model_folder
 from raylm.models.files.generation_config import DEFAULT_SAMPLING, has_sampling, list_eos_token_ids
 from raylm.models.files.hub_snapshot import is_complete_snapshot, is_hub_id
 from raylm.models.files.licenses import copy_licenses, is_own_file
+from raylm.models.files.opened import open_model
+from raylm.models.files.writing import get_loaded_commit, write_model_folder
 from raylm.models.load import read_stored_dtype
 from raylm.models.lora.base_model import BASE_FILE, sample_base
 from raylm.models.template_defaults import remove_default_system
@@ -109,7 +109,7 @@ def copy_base_files(model: "PreTrainedModel", folder: Path, tokenizer: "PreTrain
         return
     base = model.name_or_path
     commit = get_loaded_commit(model.config)
-    source = Path(fetch_model(base, commit, weights=False))
+    source = open_model(base, commit).fetch()
     if is_hub_id(base) and not is_complete_snapshot(base, source, "settings"):
         logger.warning("%s: copying only its cached license and vocabulary files", base)
     if accepts_images(model.config):

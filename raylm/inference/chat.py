@@ -19,10 +19,10 @@ from raylm.inference.backends.protocol import Engine, Reply, Request, add_system
 from raylm.inference.checks import check_template
 from raylm.inference.launch import load_backend, log_loading, open_engine
 from raylm.inference.plan import EnginePlan, GenerationLoad, check_settings_apply, plan_engines
-from raylm.models.files.download import read_model_version
-from raylm.models.files.folder import derive_model_name, is_gguf, list_model_files
+from raylm.models.files.folder import derive_model_name, is_gguf
+from raylm.models.files.opened import open_model
 from raylm.runs.resolve import resolve_model
-from raylm.storage.filesystem import format_path, get_scheme
+from raylm.storage.filesystem import format_path
 from raylm.storage.urls import hide_secrets, to_local_path
 from raylm.utils.silence import log_when_silent
 
@@ -206,12 +206,4 @@ def _identify_model(config: ChatConfig) -> str:
     models = [resolve_model(name) for name in (config.model, config.adapter) if name]
     paths = [path for model in models for path in (model.weights or model.base, model.adapter) if path]
     settings = config.model_dump(include=InferenceConfig.model_fields.keys() - {"model", "adapter"})
-    return repr([*map(_read_version, paths), settings])
-
-
-def _read_version(path: str) -> str:
-    if get_scheme(path):
-        return path + read_model_version(path)
-    local = to_local_path(path).resolve()
-    stats = {file: file.stat() for file in sorted(list_model_files(local))}
-    return repr([(file, stat.st_ino, stat.st_size, stat.st_ctime_ns) for file, stat in stats.items()] or path)
+    return repr([[(files.location, files.version) for files in map(open_model, paths)], settings])

@@ -19,8 +19,9 @@ from raylm.engines.vllm_engine import (
 )
 from raylm.errors import ModelError
 from raylm.inference.backends.codec import locate_tokenizer_files
-from raylm.models.files.download import fetch_model, parse_model_path
-from raylm.models.files.folder import has_score_head, is_embedding_model, read_config_json, resolve_model_folder
+from raylm.models.files.download import parse_model_path
+from raylm.models.files.folder import is_embedding_model
+from raylm.models.files.opened import open_model
 from raylm.models.lora.base_model import check_adapter_base, sample_base
 from raylm.models.lora.files import (
     check_adapter_folder,
@@ -37,38 +38,44 @@ def check_engine(config: InferenceConfig, *, generates: bool, is_here: bool) -> 
         generates: False if the model is only scored.
         is_here: Whether it runs on this machine, whose packages and CPU then count.
     """
-    folder = resolve_model_folder(config.model)
-    if is_embedding_model(fetch_model(folder, config.revision, weights=False)):
+    model = open_model(config.model, config.revision)
+    model.check()
+    if is_embedding_model(model.fetch()):
         raise ModelError(config.model, "is an embedding model, which predicts no tokens.", "Use it with raylm serve.")
-    warn_if_harmful(folder, config.dtype, revision=config.revision)
+    warn_if_harmful(config.model, config.dtype, revision=config.revision)
     if config.adapter:
-        read_adapter(parse_model_path(config.adapter), config.adapter)
-        check_adapter_base(parse_model_path(config.adapter), sample_base(folder, config.revision), config.adapter)
+        adapter = parse_model_path(config.adapter)
+        read_adapter(adapter, config.adapter)
+        check_adapter_base(adapter, sample_base(config.model, config.revision), config.adapter)
     if config.load_in_4bit:
         _check_4bit(config, is_here=is_here)
     if not generates:
         return
-    if has_score_head(read_config_json(folder, config.revision).get("architectures")):
+    if model.has_score_head:
         raise ModelError(config.model, "is a reward model, so it can't generate text.", "Use it with raylm score.")
     if config.backend == "vllm":
-        _check_for_vllm(config, folder, is_here=is_here)
+        check_vllm_support(config, is_here=is_here)
+        arguments = config.engine_arguments
+        rope_overrides = load_rope_overrides(config.model, config.rope, arguments)
+        check_lengths(config.model, config.max_model_len, arguments, rope_overrides)
+        files = str(model.fetch())
+        make_speculation_options(config.speculation, files, use_gpu=bool(config.use_gpu), engine=config.engine)
     check_template(config)
 
 
 def check_vllm_support(config: InferenceConfig, *, is_here: bool) -> None:
     """Raises ModelError if vLLM is known to fail on a model or its adapter, such as a DoRA one."""
-    folder = resolve_model_folder(config.model)
-    files = fetch_model(folder, config.revision, weights=False)
-    check_hub_weights(folder, config.engine_arguments)
+    model = open_model(config.model, config.revision)
+    check_hub_weights(config.model, config.engine_arguments)
     if config.adapter:
-        check_vllm_lora_support(folder, config.engine_arguments)
+        check_vllm_lora_support(config.model, config.engine_arguments)
         if not config.use_gpu:
-            check_cpu_lora_support(folder, config.revision)
-        check_adapter_folder(config.adapter, files)
+            check_cpu_lora_support(config.model, config.revision)
+        check_adapter_folder(config.adapter, str(model.fetch()))
     if is_here:
-        check_vllm(folder, config.revision)
+        check_vllm(config.model, config.revision)
         if not config.use_gpu:
-            check_cpu_kernels(config.model, files)
+            check_cpu_kernels(model)
 
 
 def check_template(config: InferenceConfig) -> None:
@@ -88,11 +95,3 @@ def _check_4bit(config: InferenceConfig, *, is_here: bool) -> None:
         raise ModelError(config.model, "is already quantized.", "Use the original model, or set load_in_4bit=false.")
     if is_here:
         check_bitsandbytes("load_in_4bit")
-
-
-def _check_for_vllm(config: InferenceConfig, folder: str, *, is_here: bool) -> None:
-    arguments = config.engine_arguments
-    files = fetch_model(folder, config.revision, weights=False)
-    check_vllm_support(config, is_here=is_here)
-    check_lengths(folder, config.max_model_len, arguments, load_rope_overrides(folder, config.rope, arguments))
-    make_speculation_options(config.speculation, files, use_gpu=bool(config.use_gpu), engine=config.engine)

@@ -20,7 +20,8 @@ from raylm.engines.precision import choose_inference_precision
 from raylm.engines.tensor_parallel import has_own_layout, plan_split
 from raylm.errors import ModelError
 from raylm.models.files.export_record import find_record
-from raylm.models.files.folder import has_score_head, read_config_json, resolve_model_folder
+from raylm.models.files.folder import has_score_head
+from raylm.models.files.opened import open_model
 from raylm.models.resolved import ResolvedModel
 from raylm.utils.cores import read_free_host_bytes
 from raylm.utils.formatting import format_gib
@@ -163,8 +164,8 @@ def explain_need_for_vllm(config_json: Mapping[str, Any], *, use_gpu: bool) -> s
     return "the model is quantized" if method and (use_gpu or not is_readable) else ""
 
 
-def _read_config(config: InferenceConfig) -> dict[str, Any]:
-    return read_config_json(resolve_model_folder(config.model), config.revision)
+def _read_config(config: InferenceConfig) -> Mapping[str, Any]:
+    return open_model(config.model, config.revision).config
 
 
 def _get_engine_options(config: InferenceConfig) -> dict[str, Any]:
@@ -272,7 +273,7 @@ def _add_split(config: InferenceConfig, hardware: Hardware) -> InferenceConfig:
     if not config.use_gpu or has_own_layout(config.engine):
         return config
     arguments = {**config.engine_arguments, "dtype": config.dtype, "max_model_len": config.max_model_len}
-    split = plan_split(resolve_model_folder(config.model), arguments, hardware, num_replicas=config.num_replicas)
+    split = plan_split(config.model, arguments, hardware, num_replicas=config.num_replicas)
     return config.replace({"engine": config.engine | split.arguments})
 
 

@@ -58,7 +58,6 @@ from raylm.inference.progress import show_rows
 from raylm.inference.reading import INHERITED_SETTINGS, check_text_files, read_like_run
 from raylm.inference.result_log import ResultLog
 from raylm.inference.tables import Frames, TableSource
-from raylm.models.files.folder import resolve_model_folder
 from raylm.models.rope import check_lengths
 from raylm.storage.filesystem import format_path, make_comparable
 from raylm.utils.display import ReadableResult
@@ -176,10 +175,9 @@ def check_generation(config: GenerateConfig) -> CheckedGeneration:
     if config.is_server:  # each answer is saved as it arrives, since it may have cost money
         config = config.replace({"batch_size": 1})
     else:
-        folder = resolve_model_folder(config.model)
         arguments = config.engine_arguments
-        rope_overrides = load_rope_overrides(folder, config.rope, arguments)
-        check_lengths(folder, config.max_model_len, arguments, rope_overrides, max_tokens=config.max_tokens or 0)
+        rope_overrides = load_rope_overrides(config.model, config.rope, arguments)
+        check_lengths(config.model, config.max_model_len, arguments, rope_overrides, max_tokens=config.max_tokens or 0)
     config = config.replace({"max_tokens": max_tokens})
     max_driver_rows = MAX_SMALL_REQUESTS if plan.uses_ray else MAX_LOCAL_ROWS
     return CheckedGeneration(config, plan, files, uses_ray_data=num_rows > max_driver_rows)

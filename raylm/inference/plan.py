@@ -23,8 +23,8 @@ from raylm.inference.checks import check_engine, check_vllm_support
 from raylm.inference.fit import explain_need_for_transformers, explain_need_for_vllm, fit_models, fit_to_vllm
 from raylm.models.files.download import parse_model_path
 from raylm.models.files.export_record import ExportRecord, find_record
-from raylm.models.files.folder import locate_model, read_config_json, resolve_model_folder
 from raylm.models.files.hub_snapshot import resolve_commit
+from raylm.models.files.opened import hold_models, locate_model, open_model
 from raylm.models.image_options import check_image_options
 from raylm.models.lora.base_model import check_named_base
 from raylm.models.resolved import ResolvedModel
@@ -127,7 +127,8 @@ def plan_engines(configs: Sequence[InferenceConfig], load: GenerationLoad) -> li
 def complete_plans(located: Sequence[EnginePlan], load: GenerationLoad) -> list[EnginePlan]:
     """Like `plan_engines`, for a command that needs the results of `locate_engine` to know its load."""
     local = [plan for plan in located if plan.model]
-    plans = iter(_plan_local_models(local, load) if local else ())
+    with hold_models(open_model(plan.config.model) for plan in local):
+        plans = iter(_plan_local_models(local, load) if local else ())
     return [next(plans) if plan.model else plan for plan in located]
 
 
@@ -207,9 +208,8 @@ def _fit_to_backend(
 
 def _read_full_footprint(config: InferenceConfig) -> ModelFootprint | None:
     """Returns what vLLM needs for the context that Transformers would offer."""
-    folder = resolve_model_folder(config.model)
-    context = config.max_model_len or get_max_positions(read_config_json(folder, config.revision))
-    return read_footprint(folder, {**config.engine_arguments, "dtype": config.dtype, "max_model_len": context})
+    context = config.max_model_len or get_max_positions(open_model(config.model, config.revision).config)
+    return read_footprint(config.model, {**config.engine_arguments, "dtype": config.dtype, "max_model_len": context})
 
 
 def _select_settings(config: InferenceConfig) -> InferenceConfig:
@@ -278,7 +278,7 @@ def _choose_backend(configs: Sequence[InferenceConfig], load: GenerationLoad, *,
     if is_here and explain_missing_vllm():  # a cluster's head may lack what its workers have
         return "transformers", "vLLM isn't installed"
     for config in configs:
-        config_json = read_config_json(resolve_model_folder(config.model), config.revision)
+        config_json = open_model(config.model, config.revision).config
         if reason := explain_need_for_vllm(config_json, use_gpu=bool(config.use_gpu)):
             return "vllm", reason
     if load.is_small(configs[-1]):

@@ -38,9 +38,9 @@ from raylm.inference.reading import check_text_files, read_like_run
 from raylm.inference.result_log import ResultLog
 from raylm.inference.score_stage import ScoreStage, parse_answered_row, select_scores
 from raylm.inference.tables import Frames, TableSource
-from raylm.models.files.export_record import find_model_record, find_record
-from raylm.models.files.folder import resolve_model_folder
+from raylm.models.files.export_record import find_record
 from raylm.models.files.hub_snapshot import resolve_commit
+from raylm.models.files.opened import locate_model, open_model
 from raylm.runs.resolve import resolve_models
 from raylm.storage.absolute_paths import make_yaml_absolute
 from raylm.utils.display import ReadableResult
@@ -99,7 +99,7 @@ def run_scoring(config: ScoreConfig, frames: Frames | None = None) -> ScoreResul
     check_output(config.output)
     check_files_exist(config.data)
     config = resolve_models(config)
-    folder = resolve_model_folder(config.model)
+    folder = locate_model(config.model)
     use = _check_model(config)
     config = read_like_run(config, find_record(folder, use.config.revision))
     dataset = open_dataset(config.data, Use.SCORING, "the data setting")
@@ -205,14 +205,12 @@ def _log_precision(config: ScoreConfig, use: "ModelUse", *, on_gpu: bool, is_her
     """Logs the precision that `RewardModel` will choose, as far as this machine can tell."""
     import torch
 
-    from raylm.models.load import load_model_config
     from raylm.models.precision import choose_precision
     from raylm.utils.dtypes import has_native_bf16
 
     is_known = is_here and not on_gpu
     has_bf16 = not is_known or has_native_bf16(torch.device("cpu"))
-    harmful = find_model_record(use.config).list_harmful_precisions()
-    model_config = load_model_config(use.config)
-    precision = choose_precision(config.precision, model_config, on_gpu=on_gpu, has_bf16=has_bf16, unfit=harmful)
+    models = [open_model(use.config.path, use.config.revision)]
+    precision = choose_precision(config.precision, models, has_bf16=has_bf16, has_fp16=on_gpu)
     is_open = config.precision == "auto" and precision == "bf16" and not is_known
     logger.info("%s runs in %s%s", config.model, precision, " where the device allows it" if is_open else "")

@@ -10,7 +10,6 @@ from typing import Any
 from raylm.config.inference import InferenceConfig
 from raylm.engines.vllm_engine import load_engine_tokenizer
 from raylm.errors import ModelError
-from raylm.models.files.folder import resolve_model_folder
 
 _PER_MODEL = {"model", "adapter", "revision", "system", "template", "fallback_template", "chat_template_kwargs"}
 """Settings that only name the weights or build the prompts."""
@@ -66,6 +65,6 @@ def _describe_layers(config: InferenceConfig) -> dict[str, Any] | None:
 
 
 def _have_same_tokenizer(*configs: InferenceConfig) -> bool:
-    tokenizers = (load_engine_tokenizer(resolve_model_folder(each.model), each.engine_arguments) for each in configs)
+    tokenizers = (load_engine_tokenizer(each.model, each.engine_arguments) for each in configs)
     first, second = (json.loads(tokenizer.backend_tokenizer.to_str()) for tokenizer in tokenizers)
     return all(first[part] == second[part] for part in ("model", "added_tokens", "decoder"))

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 from raylm.config.shared import ModelConfig
 from raylm.errors import ConfigError, first_line
-from raylm.models.files.folder import read_config_json, resolve_model_folder
+from raylm.models.files.opened import locate_model, open_model
 from raylm.models.tokenizer import get_placeholder_token, load_processor, read_image_settings
 
 if TYPE_CHECKING:
@@ -23,9 +23,9 @@ def check_image_options(config: ModelConfig, setting: str = "model.image_process
     options = config.image_processor
     if not options:
         return
-    folder = resolve_model_folder(config.path, needs_weights=False)
+    folder = locate_model(config.path, needs_weights=False)
     processor = None
-    if read_config_json(folder, config.revision).get("vision_config") is not None:
+    if open_model(folder, config.revision).has_vision_tower:
         processor = load_processor(folder, revision=config.revision, trust_remote_code=config.trust_remote_code)
     if processor is None or not hasattr(processor, "image_processor"):
         raise ConfigError(setting, f"is set, but {config.path} has no image processor.", "Remove it.")

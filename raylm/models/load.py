@@ -21,19 +21,11 @@ from raylm.models.attention.state_space import prepare_mixers
 from raylm.models.attention.support import find_unsupported_attention, get_attention_dropout
 from raylm.models.classes import check_decoder_only, explain_not_decoder_only, get_auto_class
 from raylm.models.files.dequantize import describe_converted
-from raylm.models.files.download import fetch_model
-from raylm.models.files.folder import (
-    has_score_head,
-    hide_progress_bars,
-    is_adapter,
-    read_config_json,
-    read_json,
-    record_origin,
-    resolve_model_folder,
-)
+from raylm.models.files.folder import has_score_head, hide_progress_bars, is_adapter, read_json
 from raylm.models.files.generation_config import check_generation_config, repair_generation_config
 from raylm.models.files.hub_snapshot import is_hub_id, list_snapshot
 from raylm.models.files.missing_files import explain_missing_config
+from raylm.models.files.opened import open_model
 from raylm.models.files.weight_files import (
     find_main_dtype,
     find_weight_files,
@@ -43,6 +35,7 @@ from raylm.models.files.weight_files import (
     resolve_weights_folder,
     restore_fp32_weights,
 )
+from raylm.models.files.writing import record_origin
 from raylm.models.quantized_layers import COMPRESSED_TENSORS, decompress_on_call
 from raylm.models.remote_code import explain_code_failure, uses_own_model_class
 from raylm.models.rope import get_max_positions, scale_rope
@@ -69,11 +62,13 @@ def load_model_config(config: ModelConfig, *, setting: str = "model.path") -> "P
     """
     from transformers import AutoConfig
 
-    folder = fetch_model(resolve_model_folder(config.path, needs_weights=False), config.revision, weights=False)
+    files = open_model(config.path, config.revision)
+    files.check(needs_weights=False)
+    folder = files.fetch()
     if is_adapter(folder):  # Transformers would load the base that it names, even a local path
         raise ModelError(config.path, "is an adapter, not a model.", "Use the model that it was trained on.")
-    if is_hub_id(config.path) and not Path(folder, "config.json").is_file():
-        raise explain_missing_config(config.path, Path(folder), list_snapshot(config.path, Path(folder)))
+    if is_hub_id(config.path) and not (folder / "config.json").is_file():
+        raise explain_missing_config(config.path, folder, list_snapshot(config.path, folder))
     runs_own_code = uses_own_model_class(config)
     try:
         with explain_code_failure(config.path, runs_own_code):
@@ -81,7 +76,7 @@ def load_model_config(config: ModelConfig, *, setting: str = "model.path") -> "P
     except OSError as error:
         raise _make_load_error(config.path, error, setting) from None
     except (KeyError, ValueError) as error:
-        unknown = explain_unknown_type(config.path, read_config_json(folder), error)
+        unknown = explain_unknown_type(config.path, files.config, error)
         raise unknown or _make_load_error(config.path, error, setting) from None
     except ImportError as error:
         raise ModelError(config.path, f"cannot be loaded: {first_line(error)}", TORCHVISION) from None
@@ -321,7 +316,7 @@ def build_meta_model(
         check_decoder_only(hf_config, config.path)
     origin = hf_config.name_or_path
     if runs_own_code := uses_own_model_class(config):  # Transformers looks for the model's code there
-        hf_config.name_or_path = fetch_model(origin, config.revision, weights=False)
+        hf_config.name_or_path = str(open_model(origin, config.revision).fetch())
     with torch.device("meta"):
         try:
             auto_class = AutoModelForSequenceClassification if scores else get_auto_class(hf_config)
@@ -412,7 +407,8 @@ def _load_language_model(config: ModelConfig, hf_config: "PreTrainedConfig", **o
     check_decoder_only(hf_config, config.path)
     if config.rope is not None:
         options["config"] = hf_config
-    check_generation_config(resolve_model_folder(config.path), config.revision, config.path)
+    open_model(config.path).check()
+    check_generation_config(config.path, config.revision)
     model, missing = _from_pretrained(get_auto_class(hf_config), config, **options)
     if missing:
         problem = f"has no weights for {min(missing)}, which would be randomly initialized."

@@ -25,7 +25,7 @@ from raylm.config.shared import ModelConfig
 from raylm.errors import ModelError, suggest_extra
 from raylm.models.experts.quantized import Nf4Matrices, list_expert_matrices
 from raylm.models.files.dequantize import get_quantization
-from raylm.models.files.weight_files import read_original_config
+from raylm.models.files.opened import open_model
 from raylm.models.structure import get_decoder_blocks
 from raylm.utils.device import trim_heap
 from raylm.utils.formatting import format_gib
@@ -58,7 +58,7 @@ def adopt_published_quantization(model: "PreTrainedModel", config: ModelConfig) 
     form restores the published weights. The model needs no weights, and has no adapters."""
     from transformers.quantizers.quantizers_utils import should_convert_module
 
-    quantization = get_quantization(read_original_config(config))
+    quantization = get_quantization(open_model(config.path, config.revision).config)
     if not quantization.get("load_in_4bit"):
         return
     quant_type = quantization.get("bnb_4bit_quant_type", "fp4")

@@ -1,19 +1,20 @@
 """Chooses the precision that a model computes in, and its weights' dtypes in memory: fp32 for trainable weights, and
 the stored dtype for most frozen ones."""
 
-from collections.abc import Collection
-from typing import TYPE_CHECKING
+from collections.abc import Collection, Mapping, Sequence
+from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import nn
 
+from raylm.models.files.export_record import find_record
+from raylm.models.files.opened import ModelFiles
 from raylm.models.quantized_layers import decompress_layers
 from raylm.models.structure import unwrap_model
-from raylm.utils.dtypes import has_native_bf16
 
 if TYPE_CHECKING:
     from peft import PeftModel
-    from transformers import PreTrainedConfig, PreTrainedModel
+    from transformers import PreTrainedModel
 
 _OVERFLOW_IN_FP16 = ("gemma2", "gemma3", "glm4", "gpt_oss")
 """Prefixes of the `model_type`s whose activations exceed fp16's largest value, 65,504 (transformers#36822).
@@ -22,42 +23,46 @@ Families in which only gradients overflow aren't listed, because loss scaling ha
 
 def choose_precision(
     setting: str,
-    model_config: "PreTrainedConfig",
+    models: Sequence[ModelFiles],
     *,
-    on_gpu: bool,
     has_bf16: bool,
+    has_fp16: bool,
     unfit: Collection[str] = (),
-    preferred: str | None = None,
+    keep_update: bool = True,
+    keep_fp16: bool = False,
+    kept: str | None = None,
 ) -> str:
-    """Returns bf16, fp16 or fp32.
+    """Returns bf16, fp16 or fp32, for training, scoring, inference and serving alike.
 
-    `auto` is bf16 if possible, else fp16 on GPUs if the model allows it, else fp32.
+    `auto` is the first of these that the device has and that suits all the models. Their records name the precisions
+    that spoil them (rounding.py), and those that round away their fine-tuning update (exporting/read_back.py).
 
     Args:
         setting: `auto`, or a precision, which is returned unchanged.
+        models: The models and adapters that get the same precision.
         has_bf16: Whether the device supports bf16 natively.
-        unfit: 16-bit precisions that `auto` must avoid.
-        preferred: A precision that `auto` tries first.
+        has_fp16: Whether fp16 is fast and usable, which takes a GPU.
+        unfit: More precisions to avoid, such as measured ones.
+        keep_update: Whether to avoid those that round away an update.
+        keep_fp16: Whether to prefer fp16 if a model is stored in it.
+        kept: An earlier choice. It stays if the device has it.
     """
     if setting != "auto":
         return setting
-    is_possible = {"bf16": has_bf16, "fp16": on_gpu and not overflows_in_fp16(model_config), "fp32": True}
-    possible = [precision for precision in is_possible if is_possible[precision] and precision not in unfit]
+    records = [find_record(model.fetch()) for model in models]
+    avoided = set(unfit).union(*(record.list_harmful_precisions(keep_update=keep_update) for record in records))
+    avoided -= {kept, "fp32"}
+    overflows = any(overflows_in_fp16(model.config) for model in models)
+    is_possible = {"bf16": has_bf16, "fp16": has_fp16 and not overflows, "fp32": True}
+    possible = [precision for precision in is_possible if is_possible[precision] and precision not in avoided]
+    preferred = "fp16" if keep_fp16 and any(model.stored_dtype == "float16" for model in models) else kept
     return preferred if preferred in possible else possible[0]
 
 
-def resolve_precision(
-    setting: str, model_config: "PreTrainedConfig", device: torch.device, unfit: Collection[str] = ()
-) -> str:
-    """Returns `choose_precision` for one of this process's devices."""
-    on_gpu = device.type == "cuda"
-    has_bf16 = setting == "auto" and has_native_bf16(device)
-    return choose_precision(setting, model_config, on_gpu=on_gpu, has_bf16=has_bf16, unfit=unfit)
-
-
-def overflows_in_fp16(model_config: "PreTrainedConfig") -> bool:
+def overflows_in_fp16(config_json: Mapping[str, Any]) -> bool:
     """Returns whether a model, or the language model inside it, is known to need the range of bf16 or fp32."""
-    return any(part.model_type.startswith(_OVERFLOW_IN_FP16) for part in (model_config, model_config.get_text_config()))
+    parts = (config_json, config_json.get("text_config") or {})
+    return any(str(part.get("model_type")).startswith(_OVERFLOW_IN_FP16) for part in parts)
 
 
 def select_weights_kept_as_stored(model: "PreTrainedModel | PeftModel", precision: str) -> set[nn.Parameter]:

@@ -4,14 +4,13 @@
 usually older than the built-in class and often fails in Transformers 5. So they only get the flag when needed.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
-from pathlib import Path
+from typing import Any
 
 from raylm.config.shared import ModelConfig
 from raylm.errors import ModelError, RaylmError, first_line
-from raylm.models.files.download import fetch_model
-from raylm.models.files.folder import read_json, resolve_model_folder
+from raylm.models.files.opened import open_model
 
 CODE_GUIDE = "docs/models.md#models-with-their-own-code"
 USE_BUILT_IN = (
@@ -23,17 +22,14 @@ _PREPROCESSING_FILES = ("tokenizer_config.json", "processor_config.json", "prepr
 
 def uses_own_model_class(config: ModelConfig) -> bool:
     """Returns whether a model's config and network come from its own code, which must be both allowed and needed."""
-    if not config.trust_remote_code:
-        return False
-    location = resolve_model_folder(config.path, needs_weights=False)
-    return _needs_own_model_class(Path(fetch_model(location, config.revision, weights=False)))
+    return config.trust_remote_code and _needs_own_model_class(open_model(config.path, config.revision).config)
 
 
 def needs_own_code(model: str, revision: str | None = None) -> bool:
     """Returns whether any part of a model needs its own code. A built-in architecture can have a custom tokenizer."""
-    folder = Path(fetch_model(model, revision, weights=False))
-    has_own_preprocessing = any(read_json(folder / name).get("auto_map") for name in _PREPROCESSING_FILES)
-    return has_own_preprocessing or _needs_own_model_class(folder)
+    files = open_model(model, revision)
+    has_own_preprocessing = any(files.read_json(name).get("auto_map") for name in _PREPROCESSING_FILES)
+    return has_own_preprocessing or _needs_own_model_class(files.config)
 
 
 def reset_attention(config: ModelConfig) -> ModelConfig:
@@ -61,8 +57,7 @@ def explain_code_failure(model: str, runs_own_code: bool) -> Iterator[None]:
         raise ModelError(model, f"failed in its own Python code ({kind}: {first_line(error)}).", remedy) from error
 
 
-def _needs_own_model_class(folder: Path) -> bool:
-    stored = read_json(folder / "config.json")
+def _needs_own_model_class(stored: Mapping[str, Any]) -> bool:
     if not stored.get("auto_map"):
         return False
     import transformers

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from raylm.config.shared import RopeConfig
 from raylm.errors import ConfigError, ModelError
-from raylm.models.files.folder import read_config_json
+from raylm.models.files.opened import open_model
 from raylm.models.sizes import list_head_dims
 
 if TYPE_CHECKING:
@@ -119,7 +119,7 @@ def check_lengths(
         engine: vLLM's arguments as set by the user, with the model's revision.
         rope_overrides: From `build_rope_overrides`; empty if the model keeps its own scaling.
     """
-    config = rope_overrides or read_config_json(model, engine.get("revision"))
+    config = rope_overrides or open_model(model, engine.get("revision")).config
     limit = None if "hf_overrides" in engine else get_max_positions(config)
     if limit and max_model_len and max_model_len > limit:
         problem = f"{max_model_len} is above the model's limit of {limit} tokens."

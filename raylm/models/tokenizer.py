@@ -2,13 +2,12 @@
 
 from collections.abc import Mapping
 from copy import deepcopy
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from raylm.errors import TORCHVISION, ModelError, first_line
-from raylm.models.files.download import fetch_model
-from raylm.models.files.folder import read_config_json, read_json
+from raylm.models.files.folder import read_json
 from raylm.models.files.missing_files import check_tokenizer_files
+from raylm.models.files.opened import open_model
 from raylm.models.remote_code import USE_BUILT_IN, explain_code_failure, needs_own_code
 from raylm.models.tokenizer_repair import repair_tokenizer
 
@@ -24,22 +23,22 @@ def load_tokenizer(
     """Returns the fast tokenizer of a model.
 
     Args:
-        folder: A result of `resolve_model_folder`.
+        folder: A folder, URI or Hub ID.
 
     Raises:
         ModelError: It cannot be loaded, loses spaces, or is not a fast tokenizer, which is needed for token offsets.
     """
     from transformers import AutoTokenizer
 
-    local = fetch_model(folder, revision, weights=False)
-    runs_own_code = trust_remote_code and needs_own_code(local)
+    local = open_model(folder, revision).fetch()
+    runs_own_code = trust_remote_code and needs_own_code(folder, revision)
     if not runs_own_code:
-        check_tokenizer_files(folder, Path(local))
+        check_tokenizer_files(folder, local)
     try:
         with explain_code_failure(folder, runs_own_code):
-            tokenizer = AutoTokenizer.from_pretrained(local, trust_remote_code=runs_own_code)
+            tokenizer = AutoTokenizer.from_pretrained(str(local), trust_remote_code=runs_own_code)
     except (OSError, ValueError) as error:
-        for file in sorted(Path(local).glob("*.json")):
+        for file in sorted(local.glob("*.json")):
             read_json(file)  # names a truncated file, which Transformers doesn't
         problem = f"cannot load the tokenizer: {first_line(error)}"
         raise ModelError(folder, problem, "Check the path or Hub ID.") from None
@@ -48,11 +47,11 @@ def load_tokenizer(
     if not getattr(tokenizer, "is_fast", False):
         remedy = USE_BUILT_IN if runs_own_code else "Add a tokenizer.json."
         raise ModelError(folder, "has no fast tokenizer, which exact loss masks need.", remedy)
-    tokenizer = repair_tokenizer(tokenizer, Path(local)) or tokenizer
+    tokenizer = repair_tokenizer(tokenizer, local) or tokenizer
     check_spaces(tokenizer, folder)
     tokenizer.name_or_path = folder  # the download's path means nothing on other nodes
     if tokenizer.eos_token is None:
-        _adopt_special_tokens(tokenizer, read_config_json(folder, revision))
+        _adopt_special_tokens(tokenizer, open_model(folder, revision).config)
     return tokenizer
 
 
@@ -109,17 +108,17 @@ def load_processor(
     """
     from transformers import AutoProcessor
 
-    local = fetch_model(folder, revision, weights=False)
-    runs_own_code = trust_remote_code and needs_own_code(local)
+    local = open_model(folder, revision).fetch()
+    runs_own_code = trust_remote_code and needs_own_code(folder, revision)
     try:
         with explain_code_failure(folder, runs_own_code):
-            processor = AutoProcessor.from_pretrained(local, trust_remote_code=runs_own_code)
+            processor = AutoProcessor.from_pretrained(str(local), trust_remote_code=runs_own_code)
     except (ImportError, OSError, ValueError) as error:
         problem = f"cannot load the image processor: {first_line(error)}"
         raise ModelError(folder, problem, "Some models need torchvision: see docs/vision.md.") from None
     if not hasattr(processor, "tokenizer"):
-        processor = repair_tokenizer(processor, Path(local)) or processor
-    elif repaired := repair_tokenizer(processor.tokenizer, Path(local)):
+        processor = repair_tokenizer(processor, local) or processor
+    elif repaired := repair_tokenizer(processor.tokenizer, local):
         processor.tokenizer = repaired
     if image_options:  # AutoProcessor would also pass them to the tokenizer and the video processor
         settings = {**read_image_settings(folder, revision), **deepcopy(image_options)}  # Qwen-VL edits `size` in place
@@ -131,7 +130,7 @@ def read_image_settings(folder: str, revision: str | None) -> dict[str, Any]:
     """Returns the image processor's settings as a model's files have them."""
     from transformers import ImageProcessingMixin
 
-    settings, _ = ImageProcessingMixin.get_image_processor_dict(fetch_model(folder, revision, weights=False))
+    settings, _ = ImageProcessingMixin.get_image_processor_dict(str(open_model(folder, revision).fetch()))
     return dict(settings)
 
 

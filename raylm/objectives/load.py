@@ -12,14 +12,12 @@ from typing import TYPE_CHECKING, Protocol, TypeVar
 
 import torch
 
-from raylm.config.shared import ModelConfig
 from raylm.config.train import TrainConfig
-from raylm.data.tokenization.source import TokenizerSource
 from raylm.errors import CustomCodeError, ModelError, join_names
 from raylm.models.classes import check_decoder_only
-from raylm.models.files.export_record import find_model_record
-from raylm.models.files.folder import has_score_head, resolve_model_folder
+from raylm.models.files.folder import has_score_head
 from raylm.models.files.generation_config import check_generation_config
+from raylm.models.files.opened import open_model
 from raylm.models.files.weight_files import check_conversion
 from raylm.models.load import (
     check_attention_support,
@@ -32,7 +30,7 @@ from raylm.models.load import (
     load_model_config,
     read_stored_dtype,
 )
-from raylm.models.precision import choose_precision, convert_weights, overflows_in_fp16
+from raylm.models.precision import choose_precision, convert_weights
 from raylm.models.quantized_layers import disable_input_quantization
 from raylm.models.remote_code import CODE_GUIDE
 from raylm.models.rope import depends_on_batch
@@ -89,8 +87,7 @@ def check_model_use(use: ModelUse) -> "PretrainedConfig":
     check_chunked_attention(model_config, use.forward_tokens)
     check_attention_support(config, model_config)
     if not use.scores:
-        folder = resolve_model_folder(config.path, needs_weights=False)
-        check_generation_config(folder, config.revision, config.path)
+        check_generation_config(config.path, config.revision)
     return model_config
 
 
@@ -111,20 +108,17 @@ def check_classifier(use: ModelUse) -> "PretrainedConfig":
 def choose_training_precision(
     config: TrainConfig, *, on_gpu: bool, has_bf16: bool, unfit: Collection[str] | None = None, kept: str | None = None
 ) -> str:
-    """Returns a run's precision. A teacher runs inside the policy's steps, so the precision has to suit both.
-
-    Args:
-        unfit: The precisions that were found to spoil the policy. Those in the models' records count too.
-        kept: What `auto` chose before the run was resumed. It stays if the device supports it.
-    """
+    """Returns a run's `choose_precision`. A teacher runs inside the policy's steps, so it has to suit both."""
     models = [config.model, make_teacher_use(config).config] if config.objective.teacher else [config.model]
-    strictest = max(map(load_model_config, models), key=overflows_in_fp16)
-    avoided = set(unfit or ()).union(*(find_model_record(model).unfit_precisions or () for model in models))
-    avoided -= {kept, "fp32"}
-    if config.strategy == "deepspeed":  # it has no loss scaling
-        avoided.add("fp16")
-    setting = config.training.precision
-    return choose_precision(setting, strictest, on_gpu=on_gpu, has_bf16=has_bf16, unfit=avoided, preferred=kept)
+    return choose_precision(
+        config.training.precision,
+        [open_model(model.path, model.revision) for model in models],
+        has_bf16=has_bf16,
+        has_fp16=on_gpu and config.strategy != "deepspeed",  # it has no loss scaling
+        unfit=unfit or (),
+        keep_update=False,
+        kept=kept,
+    )
 
 
 def load_checked(
@@ -207,12 +201,6 @@ def freeze_model(model: "PreTrainedModel", precision: str) -> FrozenModel:
     model.requires_grad_(False)
     convert_weights(model, precision)
     return FrozenModel(LossModule(model).eval())
-
-
-def locate_tokenizer(config: ModelConfig) -> TokenizerSource:
-    """Returns where to load a model's tokenizer from, with its revision and remote code setting."""
-    folder = resolve_model_folder(config.path, needs_weights=False)
-    return TokenizerSource(folder, config.path, config.revision, config.trust_remote_code, config.image_processor)
 
 
 def _check_config(use: ModelUse, model_config: "PretrainedConfig") -> None:

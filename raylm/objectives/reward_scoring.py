@@ -13,15 +13,17 @@ from raylm.data.detection.resolve import SourceFile
 from raylm.data.formats.parsed_row import ParsedRow
 from raylm.data.problems import RowProblem
 from raylm.data.templates.resolve import AUTO, warn_about_unknown_variables
+from raylm.data.tokenization.source import locate_tokenizer
 from raylm.errors import explain_non_finite
-from raylm.models.files.export_record import find_model_record
+from raylm.models.files.opened import open_model
 from raylm.models.load import load_classifier
-from raylm.models.precision import convert_weights, look_up_in_fp32, resolve_precision
+from raylm.models.precision import choose_precision, convert_weights, look_up_in_fp32
 from raylm.models.remote_code import explain_code_failure, uses_own_model_class
 from raylm.models.rope import get_max_positions
-from raylm.objectives.load import check_classifier, locate_tokenizer
+from raylm.objectives.load import check_classifier
 from raylm.objectives.roles import MAX_FORWARD_TOKENS, ModelUse
 from raylm.utils.device import autocast
+from raylm.utils.dtypes import has_native_bf16
 
 _READS_PADDING = ("canine", "convbert", "fnet", "funnel", "nystromformer", "xlnet", "yoso")
 """Model types whose scores change with padding, despite the attention mask."""
@@ -54,8 +56,9 @@ class RewardModel:
         self._label_index = next((index for index, name in hf_config.id2label.items() if name == use.label), 0)
         self._pad_id = getattr(hf_config.get_text_config(), "pad_token_id", None)
         self._device = device
-        harmful = find_model_record(use.config).list_harmful_precisions()
-        self._precision = resolve_precision(precision, hf_config, device, harmful)
+        models = [open_model(use.config.path, use.config.revision)]
+        on_gpu = device.type == "cuda"
+        self._precision = choose_precision(precision, models, has_bf16=has_native_bf16(device), has_fp16=on_gpu)
         self._runs_own_code = uses_own_model_class(use.config)
         self._model = load_classifier(use.config, device).requires_grad_(False)
         convert_weights(self._model, self._precision)

@@ -21,9 +21,9 @@ from raylm.config.train import TrainConfig
 from raylm.data.detection.resolve import name_files
 from raylm.data.inspection.preview import Span, decode_tokens, format_spans, join_spans
 from raylm.data.streaming.index import PieceSource
-from raylm.data.tokenization.source import TokenizerSource
+from raylm.data.tokenization.source import locate_tokenizer
 from raylm.errors import DataError, RunDirError
-from raylm.models.files.folder import resolve_model_folder
+from raylm.models.files.opened import locate_model
 from raylm.runs.attempts import DatasetRecord, read_attempts
 from raylm.runs.kept_rows import TrainingRows, open_training_rows
 from raylm.runs.metrics import read_metrics
@@ -145,11 +145,8 @@ def _explain_rows(
 def _read_spans(run: RunDir, config: TrainConfig, paths: Sequence[str], rows: np.ndarray) -> dict[bytes, list[Span]]:
     """Reads and tokenizes rows again. Returns their texts by their records, if their tokens or the whole dataset's text
     are still the same."""
-    model = config.model
-    source = TokenizerSource(
-        resolve_model_folder(model.path), model.path, model.revision, model.trust_remote_code, model.image_processor
-    )
-    trained = open_training_rows(run, config, source, "data.train")
+    locate_model(config.model.path)
+    trained = open_training_rows(run, config, locate_tokenizer(config.model), "data.train")
     dataset = trained.dataset
     texts = dict[bytes, list[Span]]()
     has_same_text = cache(partial(_has_same_text, trained, read_attempts(run.path)[-1].datasets))

@@ -21,7 +21,7 @@ from raylm.engines.fp32_support import find_fp32_obstacle
 from raylm.engines.lora_support import check_vllm_lora_support
 from raylm.engines.vllm_engine import make_lora_request
 from raylm.errors import ModelError
-from raylm.models.files.folder import read_config_json
+from raylm.models.files.opened import open_model
 from raylm.models.lora import files
 
 if TYPE_CHECKING:
@@ -71,7 +71,7 @@ def find_servable_adapter(config: TrainConfig, folder: str, *, use_gpu: bool) ->
         return ServableAdapter(adapter_config, files.check_servable(adapter_config, shapes, "adapter", linear=linear))
     except ModelError as error:
         message = "%s: %s It's merged into 16-bit weights instead, so early rollouts lag behind training."
-        if not find_fp32_obstacle(read_config_json(folder), config.rollout.engine, on_gpu=use_gpu):
+        if not find_fp32_obstacle(open_model(folder).config, config.rollout.engine, on_gpu=use_gpu):
             message += " To avoid that, set rollout.engine.dtype=float32."
         logger.warning(message, error.where, error.problem)
         return None

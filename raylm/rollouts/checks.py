@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from raylm.config.rollout import RolloutConfig
 from raylm.data.prompts import PromptUse, get_reward_columns
 from raylm.errors import ConfigError, join_names
-from raylm.models.files.folder import locate_model
+from raylm.models.files.opened import locate_model
 from raylm.rollouts.agents.protocol import AgentInfo
 from raylm.user_code.imports import load_function
 

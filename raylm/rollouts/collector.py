@@ -23,8 +23,8 @@ import torch
 from raylm.config.train import TrainConfig
 from raylm.data.batching.reader import StepReader
 from raylm.data.templates.resolve import find_reasoning_markers
+from raylm.data.tokenization.source import locate_tokenizer
 from raylm.data.tokenization.table import TokenTable
-from raylm.objectives.load import locate_tokenizer
 from raylm.rollouts.advantages import has_signal, penalize_length
 from raylm.rollouts.agents.server import RolloutSequence
 from raylm.rollouts.engine import EnginePool, PolicyWeights, Prompt, Rollout, RolloutRequest

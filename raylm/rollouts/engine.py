@@ -242,7 +242,7 @@ class RolloutEngine:
     def __init__(
         self, config: TrainConfig, *, gpu_fraction: float | None, send: Send, unfit_precisions: Sequence[str] = ()
     ) -> None:
-        from raylm.objectives.load import locate_tokenizer
+        from raylm.data.tokenization.source import locate_tokenizer
 
         log_actor_to_events(send, "engine")
         assert config.rollout is not None

@@ -18,15 +18,13 @@ from raylm.config.rollout import RewardConfig
 from raylm.config.train import TrainConfig
 from raylm.config.trainer import LoraConfig
 from raylm.data.detection.resolve import SourceFile
-from raylm.models.files.download import fetch_adapter, fetch_model, read_model_version
-from raylm.models.files.folder import digest_file, list_code_files, list_model_files, locate_model, read_json
+from raylm.models.files.folder import digest_file, list_code_files, list_model_files, read_json
 from raylm.models.files.generation_config import GENERATION_FILE
 from raylm.models.files.hub_snapshot import INDEX_FILE, find_downloaded_commit, is_hub_id, resolve_commit
+from raylm.models.files.opened import BucketFiles, fetch_adapter, open_model
 from raylm.models.files.weight_sample import sample_weights
 from raylm.models.lora.files import adopt_adapter_settings
-from raylm.storage.filesystem import get_scheme
 from raylm.storage.locations import parse_location
-from raylm.storage.paths import parse_path
 from raylm.storage.urls import hide_secrets
 from raylm.user_code.code_files import find_code_files
 from raylm.user_code.imports import is_object_name
@@ -123,10 +121,11 @@ def fingerprint_model(path: str, revision: str | None = None, *, with_weights: b
     Reads configuration and tokenizer and, with_weights, one row of each weight and one expert of each layer. Names the
     downloaded commit of a Hub model.
     """
-    location = locate_model(path)
-    if is_hub_id(location):
+    model = open_model(path)
+    model.check()
+    if is_hub_id(path):
         return f"{path} model.revision={find_downloaded_commit(path, revision)}" if with_weights else path
-    folder = Path(fetch_model(location, weights=False))
+    folder = model.fetch()
     config = read_json(folder / "config.json")
     config = {key: value for key, value in config.items() if key not in ("_name_or_path", "transformers_version")}
     digest = hashlib.sha256(json.dumps(config, sort_keys=True).encode())
@@ -135,7 +134,7 @@ def fingerprint_model(path: str, revision: str | None = None, *, with_weights: b
         if file.suffix in (".json", ".jinja", ".model") and file.name not in skipped:
             digest.update(file.name.encode() + file.read_bytes())
     if with_weights:
-        for name, row in sample_weights(parse_path(location)).items():
+        for name, row in sample_weights(model).items():
             digest.update(name.encode() + row.data)
     return digest.hexdigest()[:16]
 
@@ -164,12 +163,11 @@ def _fingerprint_model_source(model: Model) -> str:
     path = model.path
     if model.weights != "all":
         return fingerprint_model(path, model.revision, with_weights=model.weights == "sample")
-    location = locate_model(path)
-    if is_hub_id(location):
+    files = open_model(path)
+    files.check()
+    if is_hub_id(path):
         return f"{path}@{resolve_commit(path, model.revision)}"
-    if get_scheme(location):
-        return read_model_version(location)
-    return _digest_model_files(Path(location))
+    return files.version if isinstance(files, BucketFiles) else _digest_model_files(files.fetch())
 
 
 def _digest_model_files(folder: Path) -> str:

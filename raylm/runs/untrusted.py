@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from raylm.config.base import list_texts
 from raylm.config.train import TrainConfig
 from raylm.errors import RunDirError
-from raylm.models.files.folder import resolve_model_folder
+from raylm.models.files.opened import locate_model
 from raylm.models.remote_code import needs_own_code
 from raylm.runs.run_dir import RunDir
 from raylm.storage.arrow_tables import PICKLES_PROBLEM, has_pickles
@@ -49,7 +49,7 @@ def replace_model_trust(config: TrainConfig, run: RunDir, command: str, *, trust
     model = config.model
     if trust_remote_code or not model.trust_remote_code:
         return config
-    if needs_own_code(resolve_model_folder(model.path, needs_weights=False), model.revision):
+    if needs_own_code(locate_model(model.path, needs_weights=False), model.revision):
         words = format_command(["raylm", command, str(run.store), "--trust-remote-code"])
         remedy = f"If you trust that code, run `{words}` {_IN_PYTHON}."
         raise RunDirError(str(run.store), f"needs the Python code that comes with {model.path}.", remedy)

@@ -180,11 +180,12 @@ def plan(
     )
     loaded = load_with_objects(TrainConfig, config, overrides, keywords)
     logger.info("reading the model and the data for the plan")
+    from raylm.models.files.opened import hold_models
     from raylm.training.preflight import check_planned_run
 
     loaded.check_without_rows(check_planned_run)
     data = loaded.config.data
-    with snapshot_temporarily(loaded, max_rows=count_needed_rows(data.max_rows, data.sample)) as saved:
+    with hold_models(), snapshot_temporarily(loaded, max_rows=count_needed_rows(data.max_rows, data.sample)) as saved:
         resolved = check_planned_run(saved)
         from raylm.training.planning.estimate import plan_training
 

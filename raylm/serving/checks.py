@@ -17,7 +17,7 @@ from raylm.engines.tool_parsers import lacks_chat_template
 from raylm.engines.vllm_engine import check_cpu_kernels
 from raylm.errors import ConfigError, ModelError, ServingError
 from raylm.models.files.export_record import find_record
-from raylm.models.files.folder import read_config_json, resolve_model_folder
+from raylm.models.files.opened import ModelFiles
 from raylm.runs.resolve import resolve_model
 from raylm.serving.templates import describe_template_mismatch
 from raylm.utils.formatting import format_command, format_count, format_gib
@@ -38,13 +38,13 @@ _MAX_WEIGHT_SHARE = 0.9
 """The largest share of an engine's memory that weights can take and still leave room for activations and a KV cache."""
 
 
-def check_quantization(model: str, folder: str, *, use_gpu: bool) -> None:
+def check_quantization(model: ModelFiles, *, use_gpu: bool) -> None:
     """Logs which workloads suit the model's quantization format. Raises ModelError if this CPU can't run it."""
-    quantization_format = (read_config_json(folder).get("quantization_config") or {}).get("format")
+    quantization_format = (model.config.get("quantization_config") or {}).get("format")
     if quantization_format in _PURPOSES:
-        logger.info("%s: %s", model, _PURPOSES[quantization_format])
+        logger.info("%s: %s", model.location, _PURPOSES[quantization_format])
     if not use_gpu:
-        check_cpu_kernels(model, folder)
+        check_cpu_kernels(model)
 
 
 def check_4bit_support(args: ModelArgs) -> None:
@@ -64,7 +64,7 @@ def check_weights_fit(args: ModelArgs, split: Split, hardware: Hardware) -> None
         gpus = format_count(split.size, gpu.name)
         problem = f"has {format_gib(weight_bytes)} GiB of weights, but {format_gib(room)} GiB fit on {gpus}."
         remedy = _suggest_smaller_form(args, room, has_bf16=gpu.capability >= (8, 0))
-        record = find_record(resolve_model_folder(args.model), args.engine.get("revision"))
+        record = find_record(args.model, args.engine.get("revision"))
         if args.dtype == "auto" and record.list_harmful_precisions() == {"bf16", "fp16"}:
             problem += " It needs fp32: dtype=bfloat16 takes half as much, but makes its answers worse."
         raise ModelError(args.model, problem, remedy)
@@ -98,20 +98,16 @@ def _suggest_smaller_form(args: ModelArgs, room: float, *, has_bf16: bool) -> st
     return "Use more or larger GPUs, or fewer replicas."
 
 
-def warn_about_model(args: ModelArgs, folder: str) -> None:
+def warn_about_model(args: ModelArgs) -> None:
     """Warns if the server will reject chat requests, use a different chat template from the one used in training, or
-    run the model's own Python code.
-
-    Args:
-        folder: The model's folder or Hub ID.
-    """
-    if lacks_chat_template(folder, args.engine):
+    run the model's own Python code."""
+    if lacks_chat_template(args.model, args.engine):
         logger.warning(
             "%s: the tokenizer has no chat template, so /v1/chat/completions responds with 400. /v1/completions works. "
             "To chat, set template to a preset (`raylm data templates` lists them).",
             args.model,
         )
-    if warning := describe_template_mismatch(args, find_record(folder, args.engine.get("revision")), args.model):
+    if warning := describe_template_mismatch(args, find_record(args.model, args.engine.get("revision")), args.model):
         logger.warning("%s", warning)
     if args.engine.get("trust_remote_code"):
         logger.warning(

@@ -14,10 +14,10 @@ from raylm.data.templates.resolve import AUTO, load_chat_template
 from raylm.engines.speculative import make_speculation_options
 from raylm.engines.tool_parsers import find_tokenizer_folder, make_tool_options, read_chat_template
 from raylm.engines.vllm_engine import add_image_options, choose_engine_dtype, load_engine_tokenizer
-from raylm.models.files.download import fetch_model
 from raylm.models.files.export_record import ExportRecord, find_record
-from raylm.models.files.folder import derive_model_name, has_score_head, is_embedding_model, read_config_json
+from raylm.models.files.folder import derive_model_name, is_embedding_model
 from raylm.models.files.generation_config import list_eos_token_ids
+from raylm.models.files.opened import open_model
 from raylm.models.image_options import check_image_options
 from raylm.serving.lora.checks import make_lora_options
 from raylm.serving.thinking import make_thinking_options
@@ -48,8 +48,8 @@ def is_pooling(args: ModelArgs) -> bool:
     """Returns whether the settings or the model call for embeddings or scores instead of text."""
     if args.engine.get("runner", "auto") != "auto":
         return bool(args.engine["runner"] == "pooling")
-    folder = fetch_model(args.model, args.engine.get("revision"), weights=False)
-    return is_embedding_model(folder) or has_score_head(read_config_json(folder).get("architectures"))
+    model = open_model(args.model, args.engine.get("revision"))
+    return is_embedding_model(model.fetch()) or model.has_score_head
 
 
 def get_served_name(args: ModelArgs) -> str:
@@ -75,24 +75,21 @@ def add_adapter_settings(args: ModelArgs) -> ModelArgs:
     return args.replace({"engine": add_image_options(args.engine, options), "rope": args.rope or record.rope})
 
 
-def resolve_template(args: ModelArgs, folder: str) -> ModelArgs:
+def resolve_template(args: ModelArgs) -> ModelArgs:
     """Converts `template` to vLLM arguments: the same Jinja template and end tokens that an export would have.
-
-    Args:
-        folder: The model's folder or Hub ID.
 
     Raises:
         RaylmError: The template is invalid or doesn't fit the tokenizer.
     """
     if args.template == AUTO:
-        return _trim_own_template(args, folder)
-    tokenizer = load_engine_tokenizer(folder, args.engine)
+        return _trim_own_template(args)
+    tokenizer = load_engine_tokenizer(args.model, args.engine)
     template = load_chat_template(args.template, tokenizer, args.model)
-    config = read_config_json(folder, args.engine.get("revision"))
+    config = open_model(args.model, args.engine.get("revision")).text_config
     generation = dict(args.engine.get("override_generation_config") or {})
     end_ids = [
         *map(tokenizer.convert_tokens_to_ids, template.get_end_tokens()),
-        *list_eos_token_ids((config.get("text_config") or config).get("eos_token_id")),
+        *list_eos_token_ids(config.get("eos_token_id")),
         *list_eos_token_ids(generation.get("eos_token_id")),
     ]
     generation["eos_token_id"] = list(dict.fromkeys(end_ids))  # see `add_overridden_end_tokens`
@@ -100,11 +97,11 @@ def resolve_template(args: ModelArgs, folder: str) -> ModelArgs:
     return args.replace({"template": AUTO, "engine": engine})
 
 
-def _trim_own_template(args: ModelArgs, folder: str) -> ModelArgs:
+def _trim_own_template(args: ModelArgs) -> ModelArgs:
     """Ends a model's prompts where training does, if its own template would end them with a space."""
     if "chat_template" in args.engine:
         return args
-    own = read_chat_template({}, find_tokenizer_folder(folder, args.engine))
+    own = read_chat_template({}, find_tokenizer_folder(args.model, args.engine))
     trimmed = trim_generation_prompt(own)
     return args if trimmed == own else args.replace({"engine": {**args.engine, "chat_template": trimmed}})
 
@@ -121,7 +118,7 @@ def build_vllm_argv(
     """Returns the command-line arguments of `vllm serve`. Values in `engine` override our defaults.
 
     Args:
-        folder: The model's path as returned by `resolve_model_folder`.
+        folder: The model's folder, URI or Hub ID.
         on_cpu: Whether the replica runs on a CPU.
         native_bf16: Whether its device supports bf16 natively.
         tokenizer: Folder of the tokenizer, if it is not `folder`.
@@ -132,7 +129,7 @@ def build_vllm_argv(
         ConfigError: `engine` sets an argument that speculation needs.
     """
     names = [get_served_name(args), *args.aliases]
-    files = fetch_model(folder, args.engine.get("revision"), weights=False)
+    files = str(open_model(folder, args.engine.get("revision")).fetch())
     dtype = choose_replica_dtype(args, folder, on_gpu=not on_cpu, has_bf16=native_bf16, may_measure=may_measure)
     settings: dict[str, Any] = {"model": folder, "served_model_name": names, "dtype": dtype}
     if args.max_model_len is not None:

@@ -31,10 +31,9 @@ from raylm.engines.tensor_parallel import Split, has_own_layout, plan_split
 from raylm.engines.tool_parsers import find_tokenizer_folder
 from raylm.engines.vllm_engine import add_hf_overrides, check_hub_weights, load_rope_overrides
 from raylm.errors import ConfigError, RaylmError, ServingError
-from raylm.models.files.download import fetch_model
 from raylm.models.files.export_record import find_record
-from raylm.models.files.folder import locate_model, resolve_model_folder
 from raylm.models.files.hub_snapshot import resolve_commit
+from raylm.models.files.opened import hold_models, locate_model, open_model
 from raylm.models.lora.files import check_cpu_lora_support
 from raylm.models.rope import check_lengths, get_max_positions
 from raylm.runs.resolve import resolve_models
@@ -207,7 +206,7 @@ def plan_server(
     replica_admission = None if has_gateway else admission
     models = []
     for index, entry in enumerate(entries):
-        with _name_entry_in_errors(config, index, entry):
+        with _name_entry_in_errors(config, index, entry), hold_models([open_model(entry.model)]):
             model = _plan_model(entry, replica_admission, nodes, config.cluster_address, is_alone=len(entries) == 1)
         models.append(model)
     plan = ServePlan(config=config, models=tuple(models), admission=admission, has_gateway=has_gateway)
@@ -330,16 +329,17 @@ def _plan_model(
 ) -> PlannedModel:
     """Checks and plans one model. Its replicas enforce `admission`, which is None if they're behind a gateway."""
     check_engine_keys(entry.engine, RESERVED)
-    folder = resolve_model_folder(entry.model)
+    folder = entry.model
     args = add_adapter_settings(_pin_commits(entry))
     revision = args.engine.get("revision")
-    files = fetch_model(folder, revision, weights=False)
+    model = open_model(folder, revision)
+    files = str(model.fetch())
     check_hub_weights(folder, args.engine)
     rope_overrides = load_rope_overrides(folder, args.rope, args.engine)
     check_lengths(files, entry.max_model_len, entry.engine, rope_overrides)
-    args = resolve_template(args, folder)
+    args = resolve_template(args)
     args = args.replace({"engine": add_hf_overrides(args.engine, rope_overrides)})
-    warn_about_model(args, folder)
+    warn_about_model(args)
     engine_gpus = count_engine_gpus(entry.engine)
     if entry.num_gpus != "auto":
         num_gpus = float(entry.num_gpus)
@@ -350,10 +350,10 @@ def _plan_model(
     check_placement_group(entry, num_gpus)
     if would_start_ray(address):
         check_4bit_support(entry)
-    check_quantization(entry.model, files, use_gpu=num_gpus > 0)
+    check_quantization(model, use_gpu=num_gpus > 0)
     warn_if_harmful(folder, entry.dtype, revision=revision)
     if entry.dtype != "auto" or num_gpus:  # just validates; on a CPU, `auto` depends on the replica's node
-        _predict_dtype(args, on_gpu=num_gpus > 0, has_bf16=True)
+        choose_replica_dtype(args, folder, on_gpu=num_gpus > 0, has_bf16=True, may_measure=False)
     if num_gpus == 0 and (entry.adapter or entry.adapters):
         check_cpu_lora_support(folder, revision)
     check_speculation_conflicts(entry.speculation, entry.engine, use_gpu=num_gpus > 0)
@@ -373,12 +373,6 @@ def _plan_model(
     )
 
 
-def _predict_dtype(args: ModelArgs, *, on_gpu: bool, has_bf16: bool) -> str:
-    """Returns a replica's dtype on such a device, without reading the weights. Each replica chooses for itself."""
-    folder = resolve_model_folder(args.model)
-    return choose_replica_dtype(args, folder, on_gpu=on_gpu, has_bf16=has_bf16, may_measure=False)
-
-
 def _split_replica(
     model: PlannedModel, config: ServeConfig, running: Sequence[PlannedModel], *, waits: bool
 ) -> PlannedModel:
@@ -394,17 +388,18 @@ def _split_replica(
         hold_gpu_node(replica, config.start_timeout_s) if needs_node else nullcontext(),
     ):
         hardware = find_hardware(args.placement, use_gpu=True)
-    dtype = _predict_dtype(args, on_gpu=True, has_bf16=hardware.gpu is None or hardware.gpu.capability >= (8, 0))
+    has_bf16 = hardware.gpu is None or hardware.gpu.capability >= (8, 0)
+    dtype = choose_replica_dtype(args, args.model, on_gpu=True, has_bf16=has_bf16, may_measure=False)
     arguments = {**args.engine, "dtype": dtype, "max_model_len": args.max_model_len}
     if args.speculation and args.speculation.model:
-        arguments["speculative_config"] = {"model": resolve_model_folder(args.speculation.model)}
+        arguments["speculative_config"] = {"model": locate_model(args.speculation.model)}
     predecessors = (
         old.split
         for old in running
         if args.name in old.names and old.args.placement == args.placement and old.args.num_gpus == args.num_gpus
     )
     split = plan_split(
-        resolve_model_folder(args.model),
+        args.model,
         arguments,
         hardware,
         num_replicas=max(args.min_replicas, 1),
@@ -423,11 +418,10 @@ def _build_local_argv(model: PlannedModel) -> list[str]:
     from raylm.utils.dtypes import has_native_bf16
 
     args = model.args
-    folder = resolve_model_folder(args.model)
     native_bf16 = model.num_gpus > 0 or has_native_bf16(torch.device("cpu"))
-    tokenizer = find_tokenizer_folder(folder, args.engine)
+    tokenizer = find_tokenizer_folder(args.model, args.engine)
     return build_vllm_argv(
-        args, folder, on_cpu=model.num_gpus == 0, native_bf16=native_bf16, tokenizer=tokenizer, may_measure=False
+        args, args.model, on_cpu=model.num_gpus == 0, native_bf16=native_bf16, tokenizer=tokenizer, may_measure=False
     )
 
 

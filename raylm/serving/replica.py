@@ -44,8 +44,8 @@ from raylm.engines.vllm_engine import check_vllm, has_engine_bf16, import_vllm, 
 from raylm.engines.vllm_errors import find_start_error, read_engine_output
 from raylm.errors import ServingError, explain_non_finite
 from raylm.models.files.download import watch_hub_download
-from raylm.models.files.folder import read_config_json
 from raylm.models.files.hub_snapshot import is_hub_id
+from raylm.models.files.opened import open_model
 from raylm.models.versions import explain_unknown_type
 from raylm.serving.engine_args import build_vllm_argv, get_served_name
 from raylm.serving.ingress import add_admission
@@ -133,7 +133,7 @@ class Replica:
             export_engine_metrics(self._engine)
             await self._generate_one_token(args.model)
         except Exception as error:
-            unknown = explain_unknown_type(args.model, read_config_json(folder, args.engine.get("revision")), error)
+            unknown = explain_unknown_type(args.model, open_model(folder, args.engine.get("revision")).config, error)
             # vLLM can raise any exception here, and the reason may be only in the log of the engine's own process.
             reason = unknown or find_start_error() or " ".join(str(error).split()) or repr(error)
             raise ServingError(args.model, f"the engine did not start: {reason}") from error

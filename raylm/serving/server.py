@@ -16,7 +16,7 @@ from raylm.engines.tool_parsers import lacks_chat_template
 from raylm.engines.vllm_engine import check_vllm
 from raylm.errors import ServingError, join_names
 from raylm.models.files.export_record import find_record
-from raylm.models.files.folder import has_score_head, read_config_json, resolve_model_folder
+from raylm.models.files.opened import open_model
 from raylm.serving.application import build_application, is_autoscaled
 from raylm.serving.checks import check_port
 from raylm.serving.engine_args import is_pooling
@@ -162,7 +162,7 @@ def make_curl_command(args: ModelArgs, key_file: str | None, url: str, model: st
     """
     body: dict[str, Any]
     messages = [{"role": "user", "content": "Who are you?"}]
-    if has_score_head(read_config_json(args.model, args.engine.get("revision")).get("architectures")):
+    if open_model(args.model, args.engine.get("revision")).has_score_head:
         messages.append({"role": "assistant", "content": "An assistant."})
         path = "classify"
         body = {"model": model, "messages": messages}
@@ -170,7 +170,7 @@ def make_curl_command(args: ModelArgs, key_file: str | None, url: str, model: st
         path = "v1/embeddings"
         body = {"model": model, "input": "Who are you?"}
     # Without max_tokens, curl could wait for minutes on a small machine before it prints the completion.
-    elif lacks_chat_template(resolve_model_folder(args.model), args.engine):
+    elif lacks_chat_template(args.model, args.engine):
         path = "v1/completions"
         body = {"model": model, "prompt": "Once upon a time", "max_tokens": 64}
     else:

@@ -6,7 +6,7 @@ from raylm.config.serving import ModelArgs
 from raylm.data.templates.final_space import restore_generation_prompt
 from raylm.engines.tool_parsers import find_tokenizer_folder, read_chat_template
 from raylm.models.files.export_record import ExportRecord, digest_template, find_record
-from raylm.models.files.folder import read_config_json, resolve_model_folder
+from raylm.models.files.opened import open_model
 from raylm.models.template_defaults import find_default_system
 from raylm.utils.formatting import quote_argument
 
@@ -15,8 +15,7 @@ def describe_template_mismatch(args: ModelArgs, record: ExportRecord | None, whe
     """Returns a warning if the server's chat template differs from the one used to train a model or adapter."""
     if not (record and (record.template or record.system)):
         return None
-    folder = resolve_model_folder(args.model)
-    served_template = read_chat_template(args.engine, find_tokenizer_folder(folder, args.engine))
+    served_template = read_chat_template(args.engine, find_tokenizer_folder(args.model, args.engine))
     digests = map(digest_template, (served_template, restore_generation_prompt(served_template)))
     if record.template and record.template not in digests:
         return (
@@ -24,7 +23,7 @@ def describe_template_mismatch(args: ModelArgs, record: ExportRecord | None, whe
             "Set template to the run's data.template, or engine.chat_template to its exported chat_template.jinja."
         )
     served_system = find_default_system(served_template)
-    if served_system and read_config_json(folder, args.engine.get("revision")).get("model_type") == "gpt_oss":
+    if served_system and open_model(args.model, args.engine.get("revision")).config.get("model_type") == "gpt_oss":
         served_system = None  # vLLM renders these chats with the Harmony library, not with the template
     if served_system == record.system:
         return None
@@ -39,7 +38,7 @@ def describe_image_mismatch(args: ModelArgs, record: ExportRecord | None, where:
     """Returns a warning if the server lacks an adapter's image options. An engine has only one image processor."""
     if not (record and record.image_processor):
         return None
-    base = find_record(resolve_model_folder(args.model), args.engine.get("revision"))
+    base = find_record(args.model, args.engine.get("revision"))
     served = base.image_processor | (args.engine.get("mm_processor_kwargs") or {})
     if record.image_processor.items() <= served.items():
         return None

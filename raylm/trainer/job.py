@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from raylm.config.train import TrainConfig
+from raylm.models.files.opened import ModelFiles
 from raylm.runs.attempts import Attempt
 from raylm.runs.checkpoints.layout import CheckpointMeta, read_meta
 from raylm.runs.run_dir import RunDir
@@ -73,6 +74,8 @@ class WorkerJob:
     """Caches of reference log-probabilities."""
     attempts: tuple[Attempt, ...] = ()
     """The attempts that led to this one, followed by this attempt."""
+    models: tuple[ModelFiles, ...] = ()
+    """The models as the driver found them, for `hold_models`."""
     is_trial: bool = False
     """Whether the run is a sweep's trial (callbacks/trial.py)."""
     unfit_precisions: tuple[str, ...] | None = None

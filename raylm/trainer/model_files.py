@@ -8,6 +8,7 @@ starts later (callbacks/heartbeat.py).
 import os
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor, wait
+from contextvars import copy_context
 
 import torch
 import torch.distributed as dist
@@ -50,7 +51,7 @@ def run_on_all_ranks(function: Callable[[], None], device: torch.device) -> None
     """Runs a function in a thread and waits, with no timeout, for all ranks to finish. An error on this rank is raised
     immediately."""
     threads = ThreadPoolExecutor(1, "model-files")
-    pending = threads.submit(function)
+    pending = threads.submit(copy_context().run, function)
     threads.shutdown(wait=False)
     while True:
         is_done = bool(wait([pending], _POLL_S).done)

@@ -16,8 +16,8 @@ from raylm.config.train import TrainConfig
 from raylm.data.tokenization.table import TokenTable
 from raylm.engines import precision as inference_precision
 from raylm.models.experts.routers import ExpertChoices
-from raylm.models.files.download import fetch_adapter
-from raylm.models.files.export_record import find_model_record
+from raylm.models.files.export_record import find_record
+from raylm.models.files.opened import fetch_adapter
 from raylm.models.files.weight_files import identify_files, resolve_weights_folder
 from raylm.models.rounding import NUM_TOKENS, measure_unfit_precisions, read_measurement, store_measurement
 from raylm.models.structure import unwrap_model
@@ -41,7 +41,7 @@ def find_unfit_precisions(strategy: Strategy, config: TrainConfig, table: TokenT
     them. All ranks must call it."""
     module = strategy.module
     model = unwrap_model(module.model)
-    recorded = find_model_record(config.model).unfit_precisions
+    recorded = find_record(config.model.path, config.model.revision).unfit_precisions
     if recorded is not None or not len(table.lengths):
         return recorded
     if config.objective.spec.scores:

@@ -5,7 +5,7 @@ from pathlib import Path
 import torch
 
 from raylm.config.base import flatten_settings
-from raylm.models.files.download import fetch_adapter
+from raylm.models.files.opened import fetch_adapter
 from raylm.models.files.weight_files import identify_files, resolve_weights_folder
 from raylm.models.remote_code import uses_own_model_class
 from raylm.objectives.roles import ModelUse

@@ -20,6 +20,7 @@ from raylm.data.detection.resolve import name_files
 from raylm.data.snapshots.objects import DataObject
 from raylm.data.templates.resolve import log_fallback_template
 from raylm.errors import CheckpointError
+from raylm.models.files.opened import list_held_models
 from raylm.models.resolved import Ancestor
 from raylm.runs.attempts import (
     Attempt,
@@ -347,6 +348,7 @@ def _make_job(
         resources=resources,
         attempts=(*run.resume_point.history, replace(attempt, files=())),
         reference_caches=make_reference_caches(config, run.dir, data.dataset.piece_source.cache_roots),
+        models=list_held_models(),
     )
 
 

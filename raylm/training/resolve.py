@@ -29,17 +29,12 @@ from raylm.data.lengths import fit_length
 from raylm.data.prompts import PromptOptions, PromptUse
 from raylm.data.templates.thinking_switch import SWITCHES
 from raylm.data.tokenization.report import DataReport
-from raylm.data.tokenization.source import TokenizerSource
+from raylm.data.tokenization.source import TokenizerSource, locate_tokenizer
 from raylm.errors import ConfigError, DataError, suggest_name
 from raylm.inference.reading import INHERITED_SETTINGS, add_training_columns
 from raylm.models.files.export_record import find_record
-from raylm.models.files.folder import (
-    locate_model,
-    read_config_json,
-    read_hidden_size,
-    resolve_model_folder,
-)
 from raylm.models.files.hub_snapshot import resolve_commit
+from raylm.models.files.opened import hold_model, locate_model, open_model
 from raylm.models.files.weight_sample import measure_weight_rms
 from raylm.models.lora.files import adopt_adapter_settings
 from raylm.models.resolved import ResolvedModel
@@ -162,6 +157,8 @@ def resolve(
     """
     config = make_paths_absolute(config)
     check_settings(config)
+    for path in filter(None, (config.model.path, config.objective.teacher, config.lora.adapter)):
+        hold_model(path)
     requested = config
     run = locate_run(config)
     if origin := find_origin(config, run):
@@ -186,7 +183,7 @@ def resolve(
     config = config.replace({"schedule.name": config.schedule_name})
     if not config.objective.is_online:  # online lengths need the tokenizer, so `resolve_with_tokenizer` chooses them
         config = resolve_lengths(config)
-    config, tokenizer = _locate_tokenizer(config, needs_weights=needs_weights)
+    config = _inherit_image_options(config)
     names = {"model.path": config.model.path, "lora.adapter": config.lora.adapter}
     parents = {setting: resolve_model(name) for setting, name in names.items() if name}
     for parent in parents.values():
@@ -194,7 +191,7 @@ def resolve(
     code = digest_code(config)
     return ResolvedRun(
         config,
-        tokenizer,
+        locate_tokenizer(config.model),
         train.files,
         validation.files,
         code,
@@ -292,9 +289,10 @@ def resolve_data(
     config = _inherit_columns(make_inputs_absolute(config), pins)
     dataset = pins.open_dataset(config.data.train, "data.train", config)
     config = config.replace({"model.revision": resolve_commit(config.model.path, config.model.revision)})
-    config, tokenizer = _locate_tokenizer(config, needs_weights=False)
+    locate_model(config.model.path, needs_weights=False)
+    config = _inherit_image_options(config)
     check_image_options(config.model)
-    dataset = dataset.copy_with(model=tokenizer, storage_path=config.run.storage_path)
+    dataset = dataset.copy_with(model=locate_tokenizer(config.model), storage_path=config.run.storage_path)
     config = resolve_end_token(config, dataset)
     config = resolve_thinking(config, dataset, searched_rows)
     validation = dataset.copy_with(files=())
@@ -337,7 +335,7 @@ def resolve_learning_rate(config: TrainConfig) -> TrainConfig:
     if optimizer.learning_rate != "auto":
         return config
     model = config.model
-    width = read_hidden_size(model.path, model.revision)
+    width = open_model(model.path, model.revision).hidden_size
     batch_size = config.training.global_batch_size
     noise = None
     if batch_size != "auto":
@@ -404,13 +402,10 @@ def _fit_long_rows(config: TrainConfig, train: FileDataset, validation: FileData
     return config.replace({"data.max_seq_len": limit})
 
 
-def _locate_tokenizer(config: TrainConfig, *, needs_weights: bool) -> tuple[TrainConfig, TokenizerSource]:
-    """Returns the configuration with the image options that the model was trained with, and its tokenizer's source."""
-    folder = resolve_model_folder(config.model.path, needs_weights=needs_weights)
-    record = replace(find_record(folder, config.model.revision), rope=None)  # its config.json has the scaling
-    model = record.configure_base(config.model)  # the next record must still list the image options
-    tokenizer = TokenizerSource(folder, model.path, model.revision, model.trust_remote_code, model.image_processor)
-    return config.replace({"model": model}), tokenizer
+def _inherit_image_options(config: TrainConfig) -> TrainConfig:
+    """Adds the image options that the model was trained with, which the next record must still list."""
+    record = replace(find_record(config.model.path, config.model.revision), rope=None)  # its config.json is scaled
+    return config.replace({"model": record.configure_base(config.model)})
 
 
 def _inherit_settings(config: TrainConfig) -> TrainConfig:
@@ -450,8 +445,7 @@ def _inherit_columns(config: TrainConfig, pins: HubPins) -> TrainConfig:
 
 
 def _read_context(path: str, revision: str | None) -> int:
-    folder = resolve_model_folder(path, needs_weights=False)
-    return get_max_positions(read_config_json(folder, revision)) or sys.maxsize
+    return get_max_positions(open_model(path, revision).config) or sys.maxsize
 
 
 def _make_dataset_absolute(path: str) -> str:

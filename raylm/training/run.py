@@ -13,6 +13,7 @@ from raylm.console.progress import watch_run
 from raylm.console.worker_log import record_driver_warnings
 from raylm.data.snapshots.objects import LoadedConfig
 from raylm.errors import UnfitPrecisionError
+from raylm.models.files.opened import hold_models
 from raylm.runs.control import Interruption, stop_on_signals
 from raylm.runs.events import Activity, Phase, PhaseStart, append_event
 from raylm.runs.kept_rows import keep_rows
@@ -50,6 +51,7 @@ from raylm.utils.activity import listen_to_activity
 logger = logging.getLogger(__name__)
 
 
+@hold_models()
 def run_training(loaded: LoadedConfig[TrainConfig], *, owns_process: bool = False) -> TrainResult:
     """Trains a model and exports it. An earlier run in the directory changes only after all checks have passed.
 

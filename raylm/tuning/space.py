@@ -20,7 +20,7 @@ from raylm.config.search_space import (
 from raylm.config.sweep import LEARNING_RATE_KEY
 from raylm.config.trainer import METHODS
 from raylm.errors import ConfigError
-from raylm.models.files.folder import read_hidden_size
+from raylm.models.files.opened import locate_model, open_model
 from raylm.models.files.weight_sample import measure_weight_rms
 from raylm.optim.learning_rate import StepNoise, choose_learning_rate, suggest_learning_rates
 from raylm.optim.registry import is_own_optimizer
@@ -128,7 +128,7 @@ def _describe_run(values: Mapping[str, Any]) -> tuple[str, str, str, int | None]
 @cache
 def _read_width(model: str, revision: str | None) -> int | None:
     """Returns a model's hidden size. Cached, because checking a sweep draws hundreds of points."""
-    return read_hidden_size(resolve_model(model).require_weights(), revision)
+    return open_model(locate_model(resolve_model(model).require_weights(), needs_weights=False), revision).hidden_size
 
 
 @cache

@@ -22,6 +22,7 @@ from ray.tune import Trainable
 from raylm.cluster.connection import WORKER_ENVIRONMENT, quiet_ray
 from raylm.console.worker_log import set_up_worker_logging
 from raylm.errors import ClusterError, DivergenceError, RaylmError, RunDirError, TrainingError
+from raylm.models.files.opened import hold_models
 from raylm.runs.attempts import read_attempts
 from raylm.runs.checkpoints.layout import find_newest_step
 from raylm.runs.control import REQUESTED, STOP_FILE
@@ -168,6 +169,7 @@ def _read_where_it_resumes(run: RunDir) -> Trial:
 class RunningTrial:
     """A trial's training run, which starts when the object is created."""
 
+    @hold_models()
     def __init__(
         self, trial: Trial, configs: TrialConfigs, data: SweepData, resources: Resources, machines: Machines
     ) -> None:

@@ -12,6 +12,7 @@ from raylm.cluster.placement import Node
 from raylm.config.serving import ServeConfig
 from raylm.engines.vllm_engine import load_engine
 from raylm.errors import ConfigError, ModelError
+from raylm.models.files.opened import open_model
 from raylm.serving.checks import check_quantization
 from raylm.serving.engine_args import build_vllm_argv
 from raylm.serving.plan import plan_server
@@ -75,7 +76,7 @@ def test_vllm_generates_with_each_type_that_a_server_accepts(
     else:
         build_model(model)
     folder = write_quantized(model, tmp_path / kind, kind)
-    check_quantization(kind, str(folder), use_gpu=False)
+    check_quantization(open_model(str(folder)), use_gpu=False)
     lines = vllm.run(ASK, tmp_path, str(folder), dtype, VLLM_CPU_KVCACHE_SPACE="1", **ALL_INSTRUCTIONS).splitlines()
     found = json.loads(next(line for line in lines if line.startswith("[-")))
     gaps = (torch.tensor(found) - compute_log_probs(folder, list(range(20, 50)))).abs()
@@ -108,7 +109,7 @@ def test_no_engine_starts_with_weights_that_the_device_cannot_multiply(
     (tmp_path / "config.json").write_text(json.dumps({"quantization_config": settings}))
     monkeypatch.setattr(Path, "read_text", lambda path, **_: "flags: avx2" if "cpuinfo" in str(path) else _read(path))
     with pytest.raises(ModelError, match="needs a CPU with AVX-512"):
-        check_quantization("model", str(tmp_path), use_gpu=False)
+        check_quantization(open_model(str(tmp_path)), use_gpu=False)
     with pytest.raises(ModelError, match="needs a CPU with AVX-512"):
         load_engine(str(tmp_path), dtype="auto", max_model_len=None, seed=0, use_gpu=False)
 
@@ -116,9 +117,9 @@ def test_no_engine_starts_with_weights_that_the_device_cannot_multiply(
 def test_mxfp4_needs_amx_on_a_cpu(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "config.json").write_text(json.dumps({"quantization_config": {"quant_method": "mxfp4"}}))
     monkeypatch.setattr(Path, "read_text", lambda path, **_: "avx512f" if "cpuinfo" in str(path) else _read(path))
-    check_quantization("model", str(tmp_path), use_gpu=True)
+    check_quantization(open_model(str(tmp_path)), use_gpu=True)
     with pytest.raises(ModelError, match="needs a CPU with AMX"):
-        check_quantization("model", str(tmp_path), use_gpu=False)
+        check_quantization(open_model(str(tmp_path)), use_gpu=False)
 
 
 def _read(path: Path) -> str:

@@ -18,7 +18,7 @@ from raylm.engines.footprint import estimate_footprint, read_footprint
 from raylm.engines.tensor_parallel import plan_split
 from raylm.errors import ModelError
 from raylm.inference.fit import fit_models
-from raylm.models.files.weight_sizes import read_weight_sizes
+from raylm.models.files.opened import open_model
 from raylm.runs.resolve import resolve_model
 from raylm.serving.checks import check_weights_fit
 from raylm.serving.plan import ServePlan, plan_server
@@ -122,7 +122,7 @@ def test_a_cached_hub_model_is_measured_offline(tmp_path: Path, monkeypatch: pyt
     (snapshot / "model.safetensors").write_bytes(bytes(7))
     for name in ("config.json", "tokenizer.json"):
         (snapshot / name).write_text("{}")
-    assert read_weight_sizes("org/m", snapshot.name) == {snapshot / "model.safetensors": 7}
+    assert open_model("org/m", snapshot.name).read_weight_sizes() == {snapshot / "model.safetensors": 7}
 
 
 def plan(model: str, hardware: Hardware, running: ServePlan | None = None, **settings: Any) -> ServePlan:

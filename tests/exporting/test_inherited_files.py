@@ -10,7 +10,7 @@ import raylm
 from raylm.config.shared import ModelConfig
 from raylm.exporting.read_back import load_memory_mapped
 from raylm.exporting.save import copy_base_files
-from raylm.models.files.download import fetch_model
+from raylm.models.files.opened import open_model
 from raylm.models.tokenizer import load_tokenizer
 from raylm.runs.deletion import delete_model
 from tests.support.fake_hub import serve_hub
@@ -65,7 +65,7 @@ def test_an_edited_license_outlives_the_model_but_a_copy_does_not(run: Path, tmp
 def test_the_files_of_a_hub_model_come_from_its_loaded_commit(base: Path, tmp_path: Path) -> None:
     with serve_hub(tmp_path / "cache") as hub:
         commit = hub.commit({file.name: file.read_bytes() for file in base.iterdir()})
-        snapshot = Path(fetch_model("org/rows", commit, weights=True))
+        snapshot = open_model("org/rows", commit).fetch(weights=True)
         assert read_files(snapshot) == INHERITED
         model = load_memory_mapped(ModelConfig(path="org/rows", revision=commit), None)
         tokenizer = load_tokenizer("org/rows", revision=commit)

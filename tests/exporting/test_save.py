@@ -16,7 +16,8 @@ from raylm.config.shared import ModelConfig
 from raylm.config.trainer import LoraConfig
 from raylm.errors import ModelError
 from raylm.exporting.save import export_adapter, export_model
-from raylm.models.files.folder import list_model_files, write_model_folder
+from raylm.models.files.folder import list_model_files
+from raylm.models.files.writing import write_model_folder
 from raylm.models.load import check_max_seq_len, load_model, load_model_config
 from raylm.models.lora.apply import add_lora
 from raylm.models.tokenizer import load_tokenizer

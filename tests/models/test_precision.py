@@ -14,6 +14,7 @@ from transformers import AutoConfig, AutoModelForCausalLM
 from raylm.config.shared import ModelConfig
 from raylm.data.batching.batch import collate
 from raylm.engines.vllm_engine import choose_engine_dtype
+from raylm.models.files.opened import open_model
 from raylm.models.load import load_as_stored
 from raylm.models.precision import choose_precision, convert_weights
 from raylm.objectives.module import LossModule
@@ -76,13 +77,13 @@ def _assert_same_bits_as_fp32(stored: Any) -> None:
     [("llama", "fp16"), ("gemma", "fp16"), *((name, "fp32") for name in ("gemma3", "shieldgemma2", "gpt_oss"))],
 )
 def test_auto_avoids_fp16_for_models_that_overflow(family: str, on_t4: str, tmp_path: Path) -> None:
-    config = AutoConfig.for_model(family)
-    assert choose_precision("auto", config, on_gpu=True, has_bf16=False) == on_t4
-    assert choose_precision("auto", config, on_gpu=True, has_bf16=True) == "bf16"
-    assert choose_precision("auto", config, on_gpu=True, has_bf16=False, unfit=["fp16"]) == "fp32"
-    assert choose_precision("auto", config, on_gpu=False, has_bf16=False) == "fp32"
-    assert choose_precision("fp16", config, on_gpu=True, has_bf16=False) == "fp16"
-    config.save_pretrained(tmp_path)
+    AutoConfig.for_model(family).save_pretrained(tmp_path)
+    models = [open_model(str(tmp_path))]
+    assert choose_precision("auto", models, has_fp16=True, has_bf16=False) == on_t4
+    assert choose_precision("auto", models, has_fp16=True, has_bf16=True) == "bf16"
+    assert choose_precision("auto", models, has_fp16=True, has_bf16=False, unfit=["fp16"]) == "fp32"
+    assert choose_precision("auto", models, has_fp16=False, has_bf16=False) == "fp32"
+    assert choose_precision("fp16", models, has_fp16=True, has_bf16=False) == "fp16"
     engine_dtype = "float32" if on_t4 == "fp32" else "float16"
     assert choose_engine_dtype("auto", str(tmp_path), {}, on_gpu=True, has_bf16=False) == engine_dtype
     assert choose_engine_dtype("auto", str(tmp_path), {}, on_gpu=True, has_bf16=True) == "auto"

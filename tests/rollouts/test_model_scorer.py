@@ -65,7 +65,7 @@ def rate(folder: Path, completions: list[str], label: str | None = None, prompt:
 
 @pytest.fixture(autouse=True)
 def without_native_bf16(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raylm.models.precision.has_native_bf16", lambda device: False)
+    monkeypatch.setattr("raylm.objectives.reward_scoring.has_native_bf16", lambda device: False)
 
 
 @pytest.mark.parametrize("family", FAMILIES)

@@ -10,7 +10,7 @@ from raylm.cli.entry import main
 from raylm.config.evaluation import EvaluateConfig
 from raylm.errors import ConfigError, ModelError, StorageError
 from raylm.evaluation.settings import choose_output
-from raylm.models.files.download import fetch_model
+from raylm.models.files.opened import open_model
 from raylm.models.resolved import ResolvedModel
 from raylm.runs import outputs
 from raylm.runs.outputs import parse_output, stage_output
@@ -130,7 +130,7 @@ def test_every_model_is_written_to_its_uri(
     merged = raylm.merge_adapter("run/adapter", "s3://data/merged").output
     assert merged == "s3://data/merged"
     for uri in (URI, merged):
-        assert Path(fetch_model(uri, weights=True), "model.safetensors").read_bytes() == weights
+        assert Path(open_model(uri).fetch(weights=True), "model.safetensors").read_bytes() == weights
     assert raylm.extend_vocabulary(model=URI, special=["<|a|>"], output="s3://data/more").output == "s3://data/more"
     assert "<|a|>" in parse_path("s3://data/more/tokenizer.json").read_text()
     assert list_names(get_user_cache("outputs")) == []

@@ -10,7 +10,7 @@ from raylm.data.formats.images import inspect_image
 from raylm.data.problems import RowProblem
 from raylm.engines.llama_cpp import serve_gguf
 from raylm.errors import ModelError
-from raylm.models.files.folder import locate_model
+from raylm.models.files.opened import locate_model
 from raylm.models.lora.files import read_adapter
 
 POINTER = f"version https://git-lfs.github.com/spec/v1\noid sha256:{'ab' * 32}\nsize 4096\n"

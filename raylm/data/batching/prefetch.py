@@ -22,7 +22,6 @@ from raylm.data.batching.micro_batches import MicroBatch
 from raylm.data.batching.reader import StepRows
 from raylm.data.tokenization.table import gather_sequences
 from raylm.errors import DataError
-from raylm.models.files.folder import resolve_model_folder
 
 if TYPE_CHECKING:
     from transformers import ProcessorMixin
@@ -132,9 +131,8 @@ class BatchReader:
         from raylm.models.tokenizer import load_processor
 
         model_config = self._model_config
-        folder = resolve_model_folder(model_config.path)
         return load_processor(
-            folder,
+            model_config.path,
             revision=model_config.revision,
             trust_remote_code=model_config.trust_remote_code,
             image_options=model_config.image_processor,

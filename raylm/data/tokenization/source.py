@@ -5,11 +5,12 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 from raylm.config.data import DataConfig
+from raylm.config.shared import ModelConfig
 from raylm.data.formats.images import IGNORE_IMAGES
 from raylm.data.templates.chat import ChatTemplate
 from raylm.data.templates.resolve import AUTO, load_chat_template
 from raylm.errors import ModelError
-from raylm.models.files.folder import has_vision_tower, read_config_json
+from raylm.models.files.opened import open_model
 from raylm.models.tokenizer import load_processor, load_tokenizer
 
 if TYPE_CHECKING:
@@ -43,7 +44,7 @@ class TokenizerSource:
 
     def accepts_images(self) -> bool:
         """Returns whether it's a vision-language model."""
-        return not self.text_only and has_vision_tower(self.folder, self.revision)
+        return not self.text_only and open_model(self.folder, self.revision).has_vision_tower
 
     def load_processor(self) -> "ProcessorMixin | PreTrainedTokenizerBase":
         """Returns a vision-language model's processor, or any other model's tokenizer.
@@ -51,7 +52,7 @@ class TokenizerSource:
         Raises:
             ModelError: raylm can't pass images to the model.
         """
-        model_type = read_config_json(self.folder, self.revision).get("model_type")
+        model_type = open_model(self.folder, self.revision).config.get("model_type")
         if model_type in _UNSUPPORTED_VISION_TYPES:
             problem = f"raylm cannot train or score {model_type} models on images."
             raise ModelError(self.name, problem, f"Use a model that docs/vision.md lists. {IGNORE_IMAGES}")
@@ -61,6 +62,12 @@ class TokenizerSource:
             trust_remote_code=self.trust_remote_code,
             image_options=self.image_options,
         )
+
+
+def locate_tokenizer(config: ModelConfig) -> TokenizerSource:
+    """Returns where to load a model's tokenizer from, with its revision and remote code setting."""
+    folder = open_model(config.path).location
+    return TokenizerSource(folder, config.path, config.revision, config.trust_remote_code, config.image_processor)
 
 
 def load_template(

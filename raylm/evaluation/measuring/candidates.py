@@ -6,7 +6,6 @@ import sys
 from collections.abc import Sequence
 from contextlib import closing
 from dataclasses import dataclass, replace
-from pathlib import Path
 
 from raylm.config.evaluation import OPEN_ANSWER_METRICS, WHOLE_ANSWER, EvaluateConfig, TaskConfig
 from raylm.config.inference import InferenceConfig, SamplingConfig
@@ -28,8 +27,8 @@ from raylm.inference.backends.server_backend import ServerBackend
 from raylm.inference.lengths import choose_max_tokens
 from raylm.inference.plan import EnginePlan, GenerationLoad, check_settings_apply, complete_plans, locate_engine
 from raylm.models.files.export_record import find_record
-from raylm.models.files.folder import has_score_head, locate_model, read_config_json, resolve_model_folder
 from raylm.models.files.generation_config import read_declared_end_ids
+from raylm.models.files.opened import locate_model, open_model
 from raylm.runs.parents import PARENT_FOLDERS
 from raylm.runs.resolve import resolve_starting_model
 from raylm.storage.filesystem import format_path
@@ -202,7 +201,7 @@ def _share_image_options(old: EnginePlan, new: EnginePlan) -> EnginePlan:
 
 
 def _is_reward_model(config: InferenceConfig) -> bool:
-    return has_score_head(read_config_json(resolve_model_folder(config.model), config.revision).get("architectures"))
+    return open_model(config.model, config.revision).has_score_head
 
 
 def _share_prompt(
@@ -252,7 +251,7 @@ def _is_base_with_template(old: Candidate, folder: str) -> bool:
         return False
     tokenizer = load_engine_tokenizer(folder, old.plan.config.engine_arguments)
     end_ids = tokenizer.convert_tokens_to_ids(find_end_tokens(tokenizer, old.name))
-    return read_declared_end_ids(Path(folder)).isdisjoint(end_ids)
+    return read_declared_end_ids(folder).isdisjoint(end_ids)
 
 
 def _check_settings(config: EvaluateConfig, candidates: Sequence[Candidate], *, generates: bool) -> None:

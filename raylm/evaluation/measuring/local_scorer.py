@@ -20,7 +20,7 @@ from raylm.engines.precision import choose_inference_precision, find_unfit_preci
 from raylm.errors import ModelError, explain_non_finite
 from raylm.evaluation.measuring.loglikelihood import Likelihood, LoglikelihoodScorer
 from raylm.inference.backends.codec import locate_tokenizer_files
-from raylm.models.files.folder import has_score_head, read_config_json, resolve_model_folder
+from raylm.models.files.opened import open_model
 
 if TYPE_CHECKING:
     import torch
@@ -61,8 +61,7 @@ class LocalScorer(LoglikelihoodScorer):
 
         device = prepare_device(config)
         precision = choose_inference_precision([config], on_gpu=device.type == "cuda", has_bf16=has_native_bf16(device))
-        config_json = read_config_json(resolve_model_folder(config.model), config.revision)
-        self._is_reward_model = has_score_head(config_json.get("architectures"))
+        self._is_reward_model = open_model(config.model, config.revision).has_score_head
         self.load_tokenizer(config.source, needs_chat, files=locate_tokenizer_files(config))
         use = make_command_model_use(config.source, config.max_model_len, scores=self._is_reward_model)
         if config.load_in_4bit is True:  # stays memory-mapped until it's quantized
@@ -92,8 +91,9 @@ class LocalScorer(LoglikelihoodScorer):
     def load_tokenizer(self, model_config: ModelConfig, needs_chat: bool, *, files: str | None = None) -> None:
         """Checks a model's config, and loads the tokenizer and chat template from the model or from `files`."""
         from raylm.data.batching.prefetch import BatchReader
+        from raylm.data.tokenization.source import locate_tokenizer
         from raylm.models.rope import get_max_positions
-        from raylm.objectives.load import check_model_use, locate_tokenizer
+        from raylm.objectives.load import check_model_use
         from raylm.objectives.roles import MAX_FORWARD_TOKENS, make_command_model_use
 
         config = self._config

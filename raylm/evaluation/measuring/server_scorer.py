@@ -23,7 +23,7 @@ from raylm.errors import ConfigError, ModelError, ServingError
 from raylm.evaluation.measuring.loglikelihood import Likelihood, LoglikelihoodScorer
 from raylm.evaluation.questions.tasks import build_messages
 from raylm.inference.backends.client import TOKENIZE, ApiClient, JsonObject, RequestFailed
-from raylm.models.files.folder import resolve_model_folder
+from raylm.models.files.opened import locate_model
 from raylm.runs.resolve import resolve_model
 
 logger = logging.getLogger(__name__)
@@ -69,7 +69,7 @@ def locate_served_model(config: EvaluateConfig, client: ApiClient) -> ServedMode
     max_model_len = _post(client, TOKENIZE, {"model": name, "prompt": _TRIAL_TEXT}, "max_model_len")
     if config.tokenizer:
         model = resolve_model(config.tokenizer)
-        folder = resolve_model_folder(str(model.weights or model.adapter), needs_weights=False)
+        folder = locate_model(str(model.weights or model.adapter), needs_weights=False)
     elif config.trust_remote_code:  # otherwise the server would choose whose code runs here
         problem = f"must be set to use trust_remote_code with {client.url}."
         raise ConfigError("tokenizer", problem, "Set it to the served model's folder or Hub ID.")
@@ -229,7 +229,7 @@ def _find_loaded_folder(client: ApiClient, name: str) -> str:
         remedy = "Set tokenizer to the adapter's folder (RUN/adapter), or to its base model if it has no tokenizer."
         raise ConfigError("tokenizer", problem, remedy)
     try:
-        return resolve_model_folder(root, needs_weights=False)
+        return locate_model(root, needs_weights=False)
     except ModelError:
         problem = f"{client.url} loaded {name} from {root}, which is not a model on this machine."
         raise ConfigError("tokenizer", problem, _SET_TOKENIZER) from None

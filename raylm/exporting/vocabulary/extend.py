@@ -17,11 +17,11 @@ from raylm.exporting.save import check_output_folder, copy_base_files
 from raylm.exporting.shards import iterate_unique_tensors, write_model
 from raylm.exporting.vocabulary.corpus import iterate_texts
 from raylm.exporting.vocabulary.tokenizer import VocabularyExtension, check_supports_merges
-from raylm.models.files.download import fetch_model
 from raylm.models.files.export_record import read_record
-from raylm.models.files.folder import resolve_model_folder, write_model_folder
 from raylm.models.files.hub_snapshot import resolve_commit
+from raylm.models.files.opened import locate_model, open_model
 from raylm.models.files.weight_files import check_conversion
+from raylm.models.files.writing import write_model_folder
 from raylm.models.load import load_as_stored, read_stored_dtype
 from raylm.models.tokenizer import load_tokenizer
 from raylm.models.vocabulary import extend_embeddings, read_vocab_size
@@ -79,7 +79,7 @@ def run_extension(config: VocabularyConfig) -> VocabularyResult:
     config = config.replace({"revision": resolve_commit(config.model, config.revision)})
     old_vocab_size = check_extension(config)
     config = resolve_models(config)
-    folder = fetch_model(resolve_model_folder(config.model), config.revision, weights=False)
+    folder = str(open_model(locate_model(config.model), config.revision).fetch())
     tokenizer = load_tokenizer(folder, revision=config.revision, trust_remote_code=config.trust_remote_code)
     if config.corpus:
         check_supports_merges(tokenizer.backend_tokenizer, config.model)

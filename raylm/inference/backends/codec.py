@@ -3,7 +3,6 @@
 import threading
 from collections.abc import Generator, Iterable, Sequence
 from dataclasses import dataclass
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from raylm.config.inference import InferenceConfig
@@ -16,9 +15,8 @@ from raylm.data.tokenization.prompt_encoder import PromptEncoder
 from raylm.engines.vllm_engine import load_engine_tokenizer
 from raylm.errors import RaylmError, first_line
 from raylm.inference.backends.protocol import Completion, Refusal, Reply, Request, add_system_prompt
-from raylm.models.files.download import fetch_model
-from raylm.models.files.folder import read_config_json, read_json, resolve_model_folder
 from raylm.models.files.generation_config import GENERATION_FILE, add_default_sampling, list_eos_token_ids
+from raylm.models.files.opened import locate_model, open_model
 
 if TYPE_CHECKING:
     from PIL.Image import Image
@@ -151,24 +149,21 @@ def fit_prompt(
 
 def locate_tokenizer_files(config: InferenceConfig) -> str:
     """Returns the adapter if it has a tokenizer, which then has the chat template from training, or else the model."""
-    if config.adapter and Path(fetch_model(config.adapter, weights=False), "tokenizer_config.json").is_file():
+    if config.adapter and (open_model(config.adapter).fetch() / "tokenizer_config.json").is_file():
         return config.adapter
-    return resolve_model_folder(config.model, needs_weights=False)
+    return locate_model(config.model, needs_weights=False)
 
 
 def read_generation_defaults(config: InferenceConfig) -> dict[str, Any]:
     """Returns the content of the adapter's generation_config.json, or else the model's."""
-    folder = resolve_model_folder(config.model, needs_weights=False)
-    defaults = read_json(Path(fetch_model(folder, config.revision, weights=False), GENERATION_FILE))
+    defaults = open_model(config.model, config.revision).read_json(GENERATION_FILE)
     if not config.adapter:
         return defaults
-    own = read_json(Path(fetch_model(config.adapter, weights=False), GENERATION_FILE))
-    return own or add_default_sampling(defaults)
+    return open_model(config.adapter).read_json(GENERATION_FILE) or add_default_sampling(defaults)
 
 
 def _read_end_token_ids(config: InferenceConfig) -> list[int]:
-    model_config = read_config_json(resolve_model_folder(config.model, needs_weights=False), config.revision)
-    configured = (model_config.get("text_config") or model_config).get("eos_token_id")
+    configured = open_model(config.model, config.revision).text_config.get("eos_token_id")
     return list_eos_token_ids(read_generation_defaults(config).get("eos_token_id", configured))
 
 

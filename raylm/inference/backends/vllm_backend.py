@@ -21,8 +21,7 @@ from raylm.errors import DataError, ModelError, RaylmError, explain_non_finite, 
 from raylm.inference.backends.codec import EncodedPrompt, TextCodec
 from raylm.inference.backends.protocol import Completion, Refusal, Reply, Request, TokenLogprob
 from raylm.inference.backends.vllm_loop import EngineLoop, Submission
-from raylm.models.files.download import fetch_model
-from raylm.models.files.folder import resolve_model_folder
+from raylm.models.files.opened import open_model
 from raylm.models.lora.base_model import check_adapter_base, sample_base
 from raylm.models.lora.files import check_adapter_folder, read_linear_shapes, round_up_lora_rank, translate_for_vllm
 
@@ -156,14 +155,13 @@ def start_vllm(config: InferenceConfig) -> EngineLoop:
         ConfigError: vLLM doesn't know an `engine` argument.
         ModelError: vLLM isn't installed, or can't load the model.
     """
-    folder = resolve_model_folder(config.model)
     use_gpu = config.use_gpu is True
-    files = fetch_model(folder, config.revision, weights=False)
+    files = str(open_model(config.model, config.revision).fetch())
     speculation = fetch_draft(config.speculation, config.engine)
     options = make_speculation_options(speculation, files, use_gpu=use_gpu, engine=config.engine)
     adapter = None
     if config.adapter:
-        adapter = fetch_model(config.adapter, weights=True)
+        adapter = str(open_model(config.adapter).fetch(weights=True))
         rank = round_up_lora_rank(check_adapter_folder(config.adapter, files))
         options |= {"enable_lora": True, "max_loras": 1, "max_lora_rank": rank}
     load = partial(
@@ -181,14 +179,14 @@ def start_vllm(config: InferenceConfig) -> EngineLoop:
         translated = translate_for_vllm(Path(adapter), Path(scratch), read_linear_shapes(files))
         loop = EngineLoop(lambda: load().llm_engine, str(translated))
     # The plan can't check a Hub model that hasn't been downloaded.
-    check_adapter_base(Path(adapter), sample_base(folder, config.revision), adapter)
+    check_adapter_base(Path(adapter), sample_base(config.model, config.revision), adapter)
     return loop
 
 
 def _locate_weights(config: InferenceConfig) -> str:
     from raylm.models.files.weight_files import resolve_engine_folder  # imports PyTorch
 
-    return resolve_engine_folder(resolve_model_folder(config.model), {**config.engine, "revision": config.revision})
+    return resolve_engine_folder(config.model, {**config.engine, "revision": config.revision})
 
 
 def _iterate_tokens(outputs: Iterable["RequestOutput | Refusal"]) -> Iterator[int]:

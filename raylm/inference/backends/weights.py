@@ -15,7 +15,7 @@ from raylm.engines.precision import choose_inference_precision
 from raylm.errors import ModelError
 from raylm.models.experts.products import use_grouped_products
 from raylm.models.experts.quantized import replace_with_nf4_experts
-from raylm.models.files.download import fetch_adapter
+from raylm.models.files.opened import fetch_adapter
 from raylm.models.files.weight_files import find_original_files, is_converted
 from raylm.models.load import load_for_generation, read_stored_dtype
 from raylm.models.lora.base_model import check_adapter_base, sample_base

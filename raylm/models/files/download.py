@@ -1,8 +1,7 @@
-"""Downloads models and adapters from object storage or the Hub (hub_snapshot.py) into this node's cache.
+"""Downloads models and adapters from object storage into this node's cache.
 
-A URI is passed around like a Hub ID, and becomes a local folder only where files are read. So each node downloads for
-itself, and a driver that only runs checks never gets the weights. Each version of the objects has its own folder, in
-which a file is either complete or absent. Old versions are kept, because a running engine may still read them.
+Each node downloads for itself, and a driver that only runs checks never gets the weights. Each version of the objects
+has its own folder, in which a file is either complete or absent. Old versions are kept for engines that still run.
 """
 
 import hashlib
@@ -17,13 +16,6 @@ from functools import partial
 from pathlib import Path
 
 from raylm.errors import ModelError
-from raylm.models.files.hub_snapshot import (
-    SUBFOLDER,
-    fetch_snapshot,
-    has_only_pickles,
-    is_hub_id,
-    list_snapshot,
-)
 from raylm.storage.files import get_user_cache
 from raylm.storage.filesystem import ARROW_SCHEMES, format_path, get_scheme
 from raylm.storage.hub_client import locate_repository
@@ -51,50 +43,22 @@ ONLY_PICKLE = (
 )
 """Problem and remedy of a model without safetensors."""
 _LICENSE = r"(?i:[\w-]*LICEN[SC]E|NOTICE|COPYING|USE_POLICY)[\w-]*"
-_FILE = re.compile(r"\w[\w.-]*\.(safetensors|json|jinja|txt|model(\.v\d+)?|tiktoken|py|md)|" + _LICENSE)
+DOWNLOADED = re.compile(r"\w[\w.-]*\.(safetensors|json|jinja|txt|model(\.v\d+)?|tiktoken|py|md)|" + _LICENSE)
 """Only these names are downloaded. That rules out pickles, checkpoints, and keys that lead out of the cache."""
 _NUM_THREADS = 8
 
 
-def fetch_model(model: str, revision: str | None = None, *, weights: bool) -> str:
-    """Returns a local folder for a Hub ID, or for a model's or adapter's URI. Returns folders unchanged.
-
-    Args:
-        weights: Whether to download the safetensors files too.
-
-    Raises:
-        ModelError: There's no usable model.
-        StorageError: The storage is unreachable or rejects a request.
-    """
-    if is_hub_id(model):
-        folder = fetch_snapshot(model, revision, "safetensors" if weights else "settings")
-        if weights and has_only_pickles(list_snapshot(model, folder)):
-            raise ModelError(model, *ONLY_PICKLE)
-        return str(folder)
-    if not get_scheme(model):
-        return model
-    source = open_model_uri(model)
-    versions = _list_versions(source)
+def download_objects(source: RemotePath, versions: dict[str, str], *, weights: bool) -> Path:
+    """Returns the local folder for these versions of the objects. Makes no request for files that it already has."""
     name = source.parent.name if source.name == "export" else source.name
-    folder = get_user_cache("downloads") / _digest({**versions, "": source.url}) / (name.strip(".") or "model")
+    folder = get_user_cache("downloads") / digest_versions({**versions, "": source.url}) / (name.strip(".") or "model")
     wanted = [file for file in versions if weights or not file.endswith(".safetensors")]
     if missing := [file for file in wanted if not (folder / file).is_file()]:
         if weights:
             logger.info("downloading %s to %s", source, folder)
         with _watch_download(str(source), folder.parent), ThreadPoolExecutor(_NUM_THREADS) as pool:
             list(pool.map(partial(_download_file, source, folder), missing, map(versions.get, missing)))
-    return str(folder)
-
-
-def fetch_adapter(adapter: str) -> Path:
-    """Returns the local folder of an adapter, given its folder or URI."""
-    return Path(fetch_model(adapter, weights=True) if get_scheme(adapter) else adapter).expanduser()
-
-
-def read_model_version(uri: str) -> str:
-    """Returns a digest that changes when any of a model's objects is replaced. Downloads nothing."""
-    versions = _list_versions(open_model_uri(uri))
-    return _digest({name: version for name, version in versions.items() if not name.endswith(".md")})
+    return folder
 
 
 def parse_model_path(location: str) -> AnyPath:
@@ -132,17 +96,6 @@ def _watch_download(name: str, folder: Path) -> AbstractContextManager[None]:
     return poll_activity(describe)
 
 
-def _list_versions(source: RemotePath) -> dict[str, str]:
-    """Returns the version of each file to download, by relative path."""
-    versions = source.list_versions(_FILE, SUBFOLDER)
-    if versions.keys().isdisjoint(MODEL_CONFIGS):
-        remedy = "Use the URI of a model or adapter, such as RUN/export or RUN/adapter."
-        raise ModelError(str(source), f"has no {' or '.join(MODEL_CONFIGS)}.", remedy)
-    if not any(name.endswith(".safetensors") for name in versions) and (source.glob("*.bin") or source.glob("*.pt")):
-        raise ModelError(str(source), *ONLY_PICKLE)
-    return versions
-
-
 def _download_file(source: RemotePath, folder: Path, name: str, version: str) -> None:
     target = folder / name
     with lock_file(folder.parent / ".locks" / name, wait_s=math.inf):
@@ -155,10 +108,11 @@ def _download_file(source: RemotePath, folder: Path, name: str, version: str) ->
                 remedy = "Check the object, and that the disk has room. HF_HOME moves the cache."
                 raise ModelError(str(source / name), f"can't be copied to {folder}: {error}.", remedy) from None
             if read_file_version(source / name) != version:
-                raise ModelError(str(source), "was replaced during the download.", "Try again once it's complete.")
+                raise ModelError(str(source), "was replaced while it was in use.", "Try again once it's complete.")
             target.parent.mkdir(parents=True, exist_ok=True)
             (work / "file").rename(target)
 
 
-def _digest(versions: dict[str, str]) -> str:
+def digest_versions(versions: dict[str, str]) -> str:
+    """Returns a digest of file names and their versions."""
     return hashlib.sha256(json.dumps(versions, sort_keys=True).encode()).hexdigest()[:16]

@@ -17,9 +17,7 @@ from raylm.config.data import ColumnNames, FallbackTemplate
 from raylm.config.inference import InferenceConfig
 from raylm.config.shared import ModelConfig, RopeConfig
 from raylm.errors import ModelError
-from raylm.models.files.download import fetch_model
-from raylm.models.files.folder import resolve_model_folder
-from raylm.models.files.hub_snapshot import is_hub_id
+from raylm.models.files.opened import open_model
 from raylm.models.template_defaults import (
     TemplateValue,
     find_default_system,
@@ -28,8 +26,8 @@ from raylm.models.template_defaults import (
     wraps_text2text,
 )
 from raylm.storage.files import write_atomically
-from raylm.storage.filesystem import get_basename
-from raylm.storage.paths import AnyPath, parse_path
+from raylm.storage.filesystem import format_path, get_basename
+from raylm.storage.paths import AnyPath
 from raylm.stored.reader import Stored
 
 if TYPE_CHECKING:
@@ -147,18 +145,14 @@ _RECORD = Stored("export record", ExportRecord)
 def find_record(model: str | AnyPath, revision: str | None = None, *, where: str = "") -> ExportRecord:
     """Returns the record for a folder, URI or Hub ID, or an empty one. Raises ModelError if it's damaged."""
     if isinstance(model, str):
-        model = parse_path(fetch_model(model, revision, weights=False) if is_hub_id(model) else model)
+        where = where or format_path(model)
+        model = open_model(model, revision).fetch()
     file = model / RECORD_FILE
     try:
         return _RECORD.read(file) if file.is_file() else ExportRecord()
     except ValueError:
         remedy = "Export it again, or delete that file and set rope, columns and template as in training."
         raise ModelError(where or str(model), f"has an invalid {RECORD_FILE}.", remedy) from None
-
-
-def find_model_record(config: ModelConfig) -> ExportRecord:
-    """Like `find_record`, for a model's settings."""
-    return find_record(resolve_model_folder(config.path, needs_weights=False), config.revision)
 
 
 def read_record(folder: AnyPath) -> ExportRecord | None:

@@ -6,12 +6,10 @@ Transformers loads some settings that it refuses to save, for example a temperat
 
 import logging
 from collections.abc import Mapping
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from raylm.errors import ModelError, first_line
-from raylm.models.files.download import fetch_model
-from raylm.models.files.folder import read_json
+from raylm.models.files.opened import open_model
 
 if TYPE_CHECKING:
     from transformers import GenerationConfig
@@ -25,18 +23,18 @@ _NEUTRAL = {"temperature": (0, 1), "top_k": (-1, 0, 50), "top_p": (1,), "min_p":
 """Values without effect, or for greedy decoding. Older versions of Transformers wrote them to every file."""
 
 
-def check_generation_config(folder: str, revision: str | None, name: str) -> None:
+def check_generation_config(model: str, revision: str | None) -> None:
     """Raises ModelError if Transformers can't load the generation settings from a model folder or Hub ID."""
     from transformers import GenerationConfig
 
-    folder = fetch_model(folder, revision, weights=False)
+    folder = open_model(model, revision).fetch()
     try:
         GenerationConfig.from_pretrained(folder)
     except Exception as error:  # the constructor checks few types, so wrong types raise various errors
-        if isinstance(error, OSError) and not (Path(folder) / GENERATION_FILE).exists():
+        if isinstance(error, OSError) and not (folder / GENERATION_FILE).exists():
             return  # most base models have no such file
         problem = f"{GENERATION_FILE} is not valid: {first_line(error)}"
-        raise ModelError(name, problem, "Fix or delete the file.") from None
+        raise ModelError(model, problem, "Fix or delete the file.") from None
 
 
 def repair_generation_config(generation_config: "GenerationConfig") -> "GenerationConfig":
@@ -68,10 +66,10 @@ def add_default_sampling(settings: Mapping[str, Any]) -> dict[str, Any]:
     return dict(settings) if has_sampling(settings) else {**settings, **DEFAULT_SAMPLING}
 
 
-def read_declared_end_ids(folder: Path) -> set[int]:
+def read_declared_end_ids(model: str, revision: str | None = None) -> set[int]:
     """Returns the end tokens in a model's config and generation settings."""
-    config = read_json(folder / "config.json")
-    sections = (config, config.get("text_config") or {}, read_json(folder / GENERATION_FILE))
+    files = open_model(model, revision)
+    sections = (files.config, files.text_config, files.read_json(GENERATION_FILE))
     return {token for section in sections for token in list_eos_token_ids(section.get("eos_token_id"))}
 
 

@@ -28,14 +28,9 @@ from raylm.models.files.dequantize import (
     get_quantization,
     needs_conversion,
 )
-from raylm.models.files.download import fetch_model
-from raylm.models.files.folder import (
-    read_config_json,
-    read_json,
-    resolve_local_model,
-    resolve_model_folder,
-)
+from raylm.models.files.folder import list_weight_files
 from raylm.models.files.hub_snapshot import fetch_snapshot, is_hub_id, list_snapshot, resolve_commit
+from raylm.models.files.opened import open_model, resolve_local_model
 
 if TYPE_CHECKING:
     from transformers import PreTrainedModel
@@ -98,24 +93,17 @@ class _Source:
     pattern: str | None
 
 
-def list_weight_files(folder: Path) -> list[Path]:
-    """Returns the files of a model folder that Transformers reads. Others can have the same weights in another form."""
-    if (folder / "model.safetensors").is_file():
-        return [folder / "model.safetensors"]
-    names = read_json(folder / "model.safetensors.index.json").get("weight_map", {}).values()
-    return [folder / name for name in sorted(set(names))]
-
-
 def is_converted(config: ModelConfig) -> bool:
     """Returns whether a model is published in FP8, MXFP4 or bitsandbytes 4-bit, so that Transformers reads its bf16
     form. Reads only its configuration."""
-    return needs_conversion(read_original_config(config))
+    return needs_conversion(open_model(config.path, config.revision).config)
 
 
 def check_conversion(config: ModelConfig) -> None:
     """Raises ModelError for an unknown variant of a converted format. Neither downloads nor reads weights."""
-    if is_converted(config):
-        check_convertible(read_original_config(config), find_original_files(config, download=False), config.path)
+    model = open_model(config.path, config.revision)
+    if needs_conversion(model.config):
+        check_convertible(model.config, find_original_files(config, download=False), config.path)
 
 
 def resolve_weights_folder(config: ModelConfig) -> str:
@@ -127,11 +115,12 @@ def resolve_weights_folder(config: ModelConfig) -> str:
     Raises:
         ModelError: The model can't be found or converted.
     """
-    if not is_converted(config):
+    model = open_model(config.path, config.revision)
+    if not needs_conversion(model.config):
         return resolve_local_model(config.path, config.revision)
-    if converted := _find_converted_commit(config):
+    if converted := find_converted_snapshot(model.fetch()):  # even if a Hub model's original weights were deleted
         return str(converted)
-    check_convertible(read_original_config(config), (), config.path)  # before the download
+    check_convertible(model.config, (), config.path)  # before the download
     folder = Path(resolve_local_model(config.path, config.revision))
     files = list_weight_files(folder)
     if not files or not all(file.is_file() for file in files):
@@ -148,7 +137,7 @@ def resolve_engine_folder(path: str, engine: Mapping[str, Any], *, is_draft: boo
         ModelError: The model can't be found or converted.
     """
     config = ModelConfig(path=path, revision=resolve_commit(path) if is_draft else engine.get("revision"))
-    if get_quantization(read_original_config(config)).get("load_in_4bit"):
+    if get_quantization(open_model(path, config.revision).config).get("load_in_4bit"):
         return resolve_weights_folder(config)
     if not is_hub_id(path):
         return resolve_local_model(path)
@@ -171,9 +160,10 @@ def identify_files(folder: str | Path) -> list[tuple[str | int, ...]]:
 def find_weight_files(config: ModelConfig, *, download: bool) -> list[Path]:
     """Returns the files from which Transformers reads the weights: see `find_original_files`. If the model
     `is_converted`, they are the converted ones, and the originals are converted if this machine has them."""
-    if not is_converted(config):
+    model = open_model(config.path, config.revision)
+    if not needs_conversion(model.config):
         return find_original_files(config, download=download)
-    if _find_converted_commit(config) or find_original_files(config, download=download):
+    if find_converted_snapshot(model.fetch()) or find_original_files(config, download=download):
         return list_weight_files(Path(resolve_weights_folder(config)))
     return []
 
@@ -184,10 +174,11 @@ def find_original_files(config: ModelConfig, *, download: bool) -> list[Path]:
     Args:
         download: Download them if necessary. Raises ModelError if that fails.
     """
-    location = resolve_model_folder(config.path, needs_weights=False)
-    if download and not Path(location).is_dir():
-        location = resolve_local_model(location, config.revision)
-    files = list_weight_files(Path(fetch_model(location, config.revision, weights=False)))
+    model = open_model(config.path, config.revision)
+    model.check(needs_weights=False)
+    if download and not Path(model.location).is_dir():
+        resolve_local_model(config.path, config.revision)
+    files = list_weight_files(model.fetch())
     return files if all(file.is_file() for file in files) else []
 
 
@@ -289,17 +280,6 @@ def get_fp32_names(model: "PreTrainedModel") -> frozenset[str]:
     them so in each model of the family.
     """
     return getattr(model, _FP32_NAMES, frozenset())
-
-
-def read_original_config(config: ModelConfig) -> dict[str, Any]:
-    """Returns the content of a model's config.json, with the `quantization_config` that its bf16 form lacks."""
-    return read_config_json(resolve_model_folder(config.path, needs_weights=False), config.revision)
-
-
-def _find_converted_commit(config: ModelConfig) -> Path | None:
-    """Returns the bf16 form of a Hub model if it exists, even after its original weights were deleted."""
-    location = resolve_model_folder(config.path, needs_weights=False)
-    return find_converted_snapshot(Path(fetch_model(location, config.revision, weights=False)))
 
 
 def _select_exact_keys(model: "PreTrainedModel", tensors: Mapping[str, StoredTensor]) -> set[str]:

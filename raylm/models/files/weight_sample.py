@@ -7,22 +7,16 @@ folder and in a bucket, and isn't downloaded for it.
 import math
 import re
 import statistics
-import sys
-from collections.abc import Sequence
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from functools import partial
+from functools import lru_cache
 from itertools import groupby
-from pathlib import Path
-from typing import TYPE_CHECKING, BinaryIO, cast
+from typing import TYPE_CHECKING
 
 from raylm.errors import ModelError
-from raylm.models.files.download import fetch_model, open_model_uri
-from raylm.models.files.hub_snapshot import is_hub_id
-from raylm.models.files.weight_sizes import name_weight_files
-from raylm.storage.filesystem import get_scheme
-from raylm.storage.hub_client import as_connection_error, ask_for_commit, read_range
+from raylm.models.files.opened import HubFile, ModelFiles, open_model
 from raylm.storage.paths import AnyPath
-from raylm.storage.range_reader import RangeReader
 from raylm.storage.safetensors_header import HeaderEntry, parse_header
 from raylm.utils.threads import map_in_threads
 
@@ -32,6 +26,8 @@ if TYPE_CHECKING:
 
 _LAYER_WEIGHT = re.compile(r"\.\d+\..*\.weight$")
 _NUM_MEASURED = 32
+_BLOCK_BYTES = 2**18
+"""Rows that start in the same block take one request, which costs more than the bytes between them."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,43 +45,25 @@ class WeightRow:
         return torch.frombuffer(bytearray(self.data), dtype=dtype)[:max_values].tolist() if dtype else []
 
 
-@dataclass(frozen=True, slots=True)
-class _HubFile:
-    """A Hub model's file that hasn't been downloaded."""
-
-    repository: str
-    commit: str
-    name: str
-
-    def __str__(self) -> str:
-        return f"{self.repository}/{self.name}"
-
-    def open(self, mode: str) -> BinaryIO:
-        read = partial(read_range, self.repository, "model", self.commit, self.name)
-        return cast(BinaryIO, RangeReader(read, sys.maxsize))  # asking for its size would take another request
-
-
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, eq=False)
 class _Range:
-    file: AnyPath | _HubFile
+    file: AnyPath | HubFile
     entry: HeaderEntry
 
     @property
     def is_matrix(self) -> bool:
         return len(self.entry.shape) == 2
 
-    def read(self) -> WeightRow:
-        num_bytes = (self.entry.end - self.entry.start) // math.prod(self.entry.shape[:-1])
-        with self.file.open("rb") as stream:
-            stream.seek(self.entry.start)
-            return WeightRow(self.entry.dtype, stream.read(num_bytes))
+    @property
+    def row_bytes(self) -> int:
+        return (self.entry.end - self.entry.start) // math.prod(self.entry.shape[:-1])
 
 
-def sample_weights(folder: AnyPath) -> dict[str, WeightRow]:
+def sample_weights(model: ModelFiles) -> dict[str, WeightRow]:
     """Returns the first row of each weight, for one expert per layer. Sharding doesn't change the result."""
-    rows = _locate_rows(sorted(folder.glob("*.safetensors"), key=str))
+    rows = _locate_rows(tuple(model.list_safetensors()), model.version)
     names = {re.sub(r"experts\.\d+", "", name): name for name in sorted(rows)}.values()
-    return dict(zip(names, map_in_threads(_Range.read, [rows[name] for name in names]), strict=True))
+    return dict(zip(names, _read_first_rows([rows[name] for name in names]), strict=True))
 
 
 def measure_weight_rms(model: str, revision: str | None = None) -> float | None:
@@ -101,11 +79,12 @@ def measure_weight_rms(model: str, revision: str | None = None) -> float | None:
         ModelError: They can't be reached. A guess would make the default learning rate depend on the network.
     """
     try:
-        rows = _locate_rows(_find_weight_files(model, revision))
+        files = open_model(model, revision)
+        rows = _locate_rows(tuple(files.locate_weights()), files.version)
         matrices = [row for name, row in sorted(rows.items()) if _LAYER_WEIGHT.search(name) and row.is_matrix]
         count = min(_NUM_MEASURED, len(matrices))
         chosen = [matrices[index * len(matrices) // count] for index in range(count)]
-        sample = list(map_in_threads(_Range.read, chosen))
+        sample = _read_first_rows(chosen)
     except FileNotFoundError:  # `raylm plan` needs no weights
         return None
     except ConnectionError as error:
@@ -134,41 +113,46 @@ def read_matrix_rows(
     """
     import torch
 
-    located = _locate_rows(_find_weight_files(model, revision))
+    files = open_model(model, revision)
+    located = _locate_rows(tuple(files.locate_weights()), files.version)
     matrices = {key: one for key, one in located.items() if one.is_matrix and one.entry.shape[0] == num_rows}
     matrix = next((one for name in names for key, one in matrices.items() if f".{key}".endswith(f".{name}")), None)
     dtypes = {"BF16": torch.bfloat16, "F16": torch.float16, "F32": torch.float32}
     if matrix is None or matrix.entry.dtype not in dtypes:
         return None
-    row_bytes = (matrix.entry.end - matrix.entry.start) // num_rows
     ordered = sorted(set(indices))
     data = bytearray()
     with matrix.file.open("rb") as stream:
         for _, run in groupby(enumerate(ordered), lambda pair: pair[1] - pair[0]):  # adjacent rows take one request
             adjacent = [index for _, index in run]
-            stream.seek(matrix.entry.start + adjacent[0] * row_bytes)
-            data += stream.read(len(adjacent) * row_bytes)
+            stream.seek(matrix.entry.start + adjacent[0] * matrix.row_bytes)
+            data += stream.read(len(adjacent) * matrix.row_bytes)
     rows = torch.frombuffer(data, dtype=dtypes[matrix.entry.dtype]).view(len(ordered), -1)
     return rows[[ordered.index(index) for index in indices]].float()
 
 
-def _find_weight_files(model: str, revision: str | None) -> Sequence[AnyPath | _HubFile]:
-    folder = Path(fetch_model(model, revision, weights=False))
-    names = name_weight_files(folder)
-    if get_scheme(model):
-        return [open_model_uri(model) / name for name in names]
-    if not is_hub_id(model) or all((folder / name).is_file() for name in names):
-        return [folder / name for name in names]
-    with as_connection_error(model, "model"):
-        ask_for_commit(model, "model", folder.name, is_needed=True)  # fails quickly without a network
-    return [_HubFile(model, folder.name, name) for name in names]
+def _read_first_rows(rows: Sequence[_Range]) -> list[WeightRow]:
+    blocks = defaultdict(list)
+    for row in rows:
+        blocks[row.file, row.entry.start // _BLOCK_BYTES].append(row)
+    values = {row: value for block in map_in_threads(_read_block, blocks.values()) for row, value in block.items()}
+    return [values[row] for row in rows]
 
 
-def _locate_rows(files: Sequence[AnyPath | _HubFile]) -> dict[str, _Range]:
+def _read_block(rows: Sequence[_Range]) -> dict[_Range, WeightRow]:
+    start = min(row.entry.start for row in rows)
+    with rows[0].file.open("rb") as stream:
+        stream.seek(start)
+        data = stream.read(max(row.entry.start + row.row_bytes for row in rows) - start)
+    return {row: WeightRow(row.entry.dtype, data[row.entry.start - start :][: row.row_bytes]) for row in rows}
+
+
+@lru_cache(maxsize=2)  # a model and its teacher
+def _locate_rows(files: tuple[AnyPath | HubFile, ...], version: str) -> Mapping[str, _Range]:
     return {name: row for rows in map_in_threads(_locate_first_rows, files) for name, row in rows.items()}
 
 
-def _locate_first_rows(file: AnyPath | _HubFile) -> dict[str, _Range]:
+def _locate_first_rows(file: AnyPath | HubFile) -> dict[str, _Range]:
     try:
         with file.open("rb") as stream:
             entries = parse_header(stream)

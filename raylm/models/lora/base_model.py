@@ -7,9 +7,9 @@ fails this test, because weights near zero have almost no rounding error.
 from dataclasses import dataclass
 
 from raylm.errors import ModelError
-from raylm.models.files.download import fetch_model
 from raylm.models.files.export_record import find_record
-from raylm.models.files.folder import locate_model, read_json, resolve_model_folder
+from raylm.models.files.folder import read_json
+from raylm.models.files.opened import locate_model, open_model
 from raylm.models.files.weight_sample import sample_weights
 from raylm.storage.endpoints import explain_unnamed, is_named
 from raylm.storage.filesystem import format_path, get_scheme
@@ -38,11 +38,11 @@ def sample_base(model: str, revision: str | None = None) -> BaseSample:
 
     if not model:  # it was built in memory
         return BaseSample(model, {}, None)
-    location = resolve_model_folder(model, needs_weights=False)
-    folder = parse_path(location if get_scheme(location) else fetch_model(location, revision, weights=False))
+    files = open_model(model, revision)
+    files.check(needs_weights=False)
     # Quantizers also rescale the weights that they leave in floating point, so none can be compared.
-    rows = {} if get_quantization(read_json(folder / "config.json")) else sample_weights(folder)
-    started = find_record(folder).started
+    rows = {} if get_quantization(files.config) else sample_weights(files)
+    started = find_record(files.fetch()).started
     return BaseSample(model, {name: row.decode(_NUM_VALUES) for name, row in rows.items()}, started)
 
 

@@ -18,7 +18,7 @@ from raylm.cluster.ray_jobs import suggest_upload
 from raylm.config.trainer import LoraConfig
 from raylm.errors import ModelError
 from raylm.models.files.download import parse_model_path
-from raylm.models.files.folder import read_config_json
+from raylm.models.files.opened import open_model
 from raylm.models.lora.names import NON_TEXT, get_pattern_value, match_roots, rename, translate_adapter
 from raylm.models.sizes import has_experts
 from raylm.storage.files import LFS_POINTER, LFS_START, is_lfs_pointer
@@ -312,7 +312,7 @@ def warn_about_layers(adapted: Collection[str], linear: Iterable[str], where: st
 def check_cpu_lora_support(model: str, revision: str | None = None) -> None:
     """Raises ModelError if vLLM doesn't support LoRA on CPUs for a model (folder or Hub ID). With experts, it would
     call a GPU kernel, even for an attention-only adapter."""
-    if has_experts(read_config_json(model, revision)):
+    if has_experts(open_model(model, revision).config):
         raise ModelError(model, "has experts, so vLLM cannot run it with an adapter on CPUs.", SERVE_MERGED)
 
 

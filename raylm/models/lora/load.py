@@ -18,8 +18,8 @@ from raylm.config.shared import ModelConfig
 from raylm.config.trainer import LoraConfig
 from raylm.errors import ModelError, first_line
 from raylm.models.experts.lora import list_other_parameter_adapters, use_low_rank_products
-from raylm.models.files.download import fetch_adapter
-from raylm.models.files.folder import get_loaded_commit, resolve_model_folder
+from raylm.models.files.opened import fetch_adapter
+from raylm.models.files.writing import get_loaded_commit
 from raylm.models.lora.apply import apply_peft_config, list_embedding_layers, list_unsaved_layers, saves_tied_layers
 from raylm.models.lora.base_model import check_adapter_base, sample_base
 from raylm.models.lora.files import CONFIG_FILE, TRAIN_ON_MERGED, read_adapter, warn_about_layers
@@ -160,7 +160,7 @@ def check_adapter_tokens(config: ModelConfig, adapter: str) -> None:
     if not (has_embeddings and (folder / "tokenizer_config.json").is_file()):
         return
     load = partial(load_tokenizer, trust_remote_code=config.trust_remote_code)
-    known = load(resolve_model_folder(config.path, needs_weights=False), revision=config.revision).get_vocab()
+    known = load(config.path, revision=config.revision).get_vocab()
     tokenizer = load(str(folder))
     added = tokenizer.get_vocab().keys() - known.keys()
     if _has_dedicated_pad_token(tokenizer):

@@ -13,8 +13,8 @@ from typing import ClassVar, Protocol
 
 from raylm.config.metrics import MetricsConfig
 from raylm.errors import ConfigError
-from raylm.models.files.download import fetch_model
 from raylm.models.files.folder import list_code_files, list_model_files
+from raylm.models.files.opened import open_model
 from raylm.runs.attempts import read_attempts
 from raylm.runs.run_dir import RunDir
 from raylm.runs.trackers.mlflow import MlflowEntry
@@ -107,7 +107,7 @@ def _open_entry(name: str, config: MetricsConfig, run: RunDir, *, is_own_config:
 
 def _list_export_files(run: RunDir) -> dict[str, Path]:
     """Returns the files that raylm exported, without any that the user has put beside them."""
-    folder = Path(fetch_model(to_location(run.store / run.export.name), weights=True))
+    folder = open_model(to_location(run.store / run.export.name)).fetch(weights=True)
     paths = [*list_model_files(folder), *list_code_files(folder)]
     files = [file for path in paths for file in (path, *path.glob("*")) if file.is_file()]
     return {file.relative_to(folder).as_posix(): file for file in files}

@@ -11,7 +11,6 @@ from raylm.engines.lora_support import check_vllm_lora_support
 from raylm.engines.vllm_engine import make_lora_arguments
 from raylm.errors import ConfigError, ModelError, ServingError, StorageError
 from raylm.models.files.export_record import identify_export
-from raylm.models.files.folder import resolve_model_folder
 from raylm.models.lora.base_model import sample_base
 from raylm.models.lora.files import (
     Shape,
@@ -83,10 +82,9 @@ def resolve_adapters(args: ModelArgs) -> ResolvedAdapters:
     for key, remedy in _CONFLICTING_ENGINE_KEYS.items():
         if key in args.engine:
             raise ConfigError(f"engine.{key}", "can't be combined with adapter or adapters.", remedy)
-    folder = resolve_model_folder(args.model)
-    check_vllm_lora_support(folder, args.engine)
-    base = sample_base(folder, args.engine.get("revision"))
-    linear_shapes = read_linear_shapes(folder, args.engine.get("revision"))
+    check_vllm_lora_support(args.model, args.engine)
+    base = sample_base(args.model, args.engine.get("revision"))
+    linear_shapes = read_linear_shapes(args.model, args.engine.get("revision"))
     max_rank = round_up_lora_rank(args.max_lora_rank) if args.max_lora_rank else None
 
     def get_rank_or_error(name: str, shapes: dict[str, Shape] | None = linear_shapes) -> int | ModelError:

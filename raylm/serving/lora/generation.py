@@ -13,9 +13,9 @@ from pydantic import JsonValue
 
 from raylm.config.serving import ModelArgs
 from raylm.engines.engine_hooks import Generate, wrap_generate
-from raylm.models.files.download import fetch_model
-from raylm.models.files.folder import read_json, resolve_model_folder
+from raylm.models.files.folder import read_json
 from raylm.models.files.generation_config import GENERATION_FILE, add_default_sampling, list_eos_token_ids
+from raylm.models.files.opened import open_model
 
 if TYPE_CHECKING:
     from vllm import PromptType, RequestOutput, SamplingParams
@@ -29,8 +29,8 @@ class AdapterSampling:
     """The sampling defaults of a model's adapters. As with an export, defaults that are set in `engine` win."""
 
     def __init__(self, args: ModelArgs) -> None:
-        folder = fetch_model(resolve_model_folder(args.model), args.engine.get("revision"), weights=False)
-        self._inherited = add_default_sampling(read_json(Path(folder, GENERATION_FILE)))
+        model = open_model(args.model, args.engine.get("revision"))
+        self._inherited = add_default_sampling(model.read_json(GENERATION_FILE))
         self._keys = _SAMPLING_KEYS.difference(args.engine.get("override_generation_config") or {})
         if args.engine.get("generation_config") not in (None, "auto"):
             self._keys = frozenset()

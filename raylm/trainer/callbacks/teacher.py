@@ -8,9 +8,10 @@ from torch import Tensor
 
 from raylm.config.shared import ModelConfig
 from raylm.data.batching.batch import PackedBatch
+from raylm.data.tokenization.source import locate_tokenizer
 from raylm.models.structure import OutputLayer, get_output_layer, unwrap_model
 from raylm.objectives.distillation import DistillObjective
-from raylm.objectives.load import load_checked, locate_tokenizer
+from raylm.objectives.load import load_checked
 from raylm.objectives.policy_gradient import PolicyGradientObjective
 from raylm.objectives.roles import make_teacher_use
 from raylm.runs.events import Phase

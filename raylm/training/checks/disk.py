@@ -19,9 +19,8 @@ from raylm.cluster.placement import list_nodes
 from raylm.config.train import TrainConfig
 from raylm.config.trainer import MAX_AUTO_EVALUATIONS
 from raylm.errors import RunDirError, join_names
-from raylm.models.files.download import fetch_model
 from raylm.models.files.folder import list_model_files
-from raylm.models.files.weight_sizes import read_weight_sizes
+from raylm.models.files.opened import open_model
 from raylm.runs.checkpoints.layout import list_checkpoint_folders, list_checkpoints, parse_checkpoint_step
 from raylm.runs.run_dir import RunDir
 from raylm.storage.filesystem import get_scheme
@@ -226,10 +225,11 @@ def _list_downloads(config: TrainConfig) -> Iterator[DiskNeed]:
     for model, revision in dict.fromkeys(models):
         if not model or Path(model).exists():
             continue
-        folder = Path(fetch_model(model, revision, weights=False))
+        files = open_model(model, revision)
+        folder = files.fetch()
         num_bytes = 0
         with suppress(Exception):  # the download will report it
-            num_bytes = sum(size for file, size in read_weight_sizes(model, revision).items() if not file.exists())
+            num_bytes = sum(size for file, size in files.read_weight_sizes().items() if not file.exists())
         if not num_bytes or _has_bf16_copy(folder):
             continue
         setting = "HF_HOME" if get_scheme(model) else "HF_HUB_CACHE"

@@ -9,7 +9,6 @@ wherever they're stored. So the choice is the same on every machine, and instruc
 """
 
 import logging
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 from raylm.config.shared import ModelConfig
@@ -27,8 +26,6 @@ from raylm.data.templates.resolve import (
     find_reasoning_markers,
 )
 from raylm.errors import ConfigError, ModelError
-from raylm.models.files.download import fetch_model
-from raylm.models.files.folder import resolve_model_folder
 from raylm.models.files.generation_config import read_declared_end_ids
 from raylm.models.files.weight_sample import read_matrix_rows
 
@@ -98,22 +95,17 @@ def find_learned_end_ids(model: ModelConfig, tokenizer: "PreTrainedTokenizerBase
     Args:
         tokenizer: Must have the model's own chat template.
     """
-    declared = _read_declared_ends(model)
+    declared = read_declared_end_ids(model.path, model.revision)
     if tokenizer.eos_token_id is not None:
         declared.add(tokenizer.eos_token_id)
     in_template = tokenizer.convert_tokens_to_ids(find_end_tokens(tokenizer, model.path))
     return declared.intersection(in_template) or declared
 
 
-def _read_declared_ends(model: ModelConfig) -> set[int]:
-    location = resolve_model_folder(model.path, needs_weights=False)
-    return read_declared_end_ids(Path(fetch_model(location, model.revision, weights=False)))
-
-
 def _find_unlearned_ends(config: TrainConfig, dataset: FileDataset) -> list[int]:
     """Returns the end tokens in the training rows that the model hasn't learned, and that the run doesn't train."""
     tokenizer = dataset.tokenizer
-    declared = _read_declared_ends(config.model)
+    declared = read_declared_end_ids(config.model.path, config.model.revision)
     in_template = collect_end_token_ids(tokenizer, config.model.path, config.data)
     token_ids = [token for token in in_template if token not in declared]
     if token_ids and not applies_to_text2text(config.data.template, str(tokenizer.chat_template)):

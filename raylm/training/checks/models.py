@@ -5,6 +5,7 @@ from typing import TYPE_CHECKING
 
 from raylm.config.train import TrainConfig
 from raylm.data.templates.resolve import collect_end_token_ids
+from raylm.data.tokenization.source import locate_tokenizer
 from raylm.errors import ModelError
 from raylm.models.attention.ulysses import check_heads
 from raylm.models.image_options import check_image_options
@@ -13,7 +14,7 @@ from raylm.models.remote_code import USE_BUILT_IN, uses_own_model_class
 from raylm.models.rope import build_rope_overrides
 from raylm.models.template_defaults import find_default_system, remove_defaults
 from raylm.objectives.balancing import check_balancing
-from raylm.objectives.load import check_model_use, locate_tokenizer
+from raylm.objectives.load import check_model_use
 from raylm.objectives.roles import make_policy_use, make_teacher_use
 from raylm.training.checks.end_tokens import find_learned_end_ids
 from raylm.training.checks.method import check_method

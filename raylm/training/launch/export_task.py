@@ -23,6 +23,7 @@ from raylm.config.shared import ClusterConfig
 from raylm.config.train import TrainConfig
 from raylm.console.worker_log import log_to_events
 from raylm.errors import ClusterError, HostMemoryError, RaylmError
+from raylm.models.files.opened import ModelFiles, hold_models, list_held_models
 from raylm.runs.checkpoints.layout import format_export_command, read_meta
 from raylm.runs.control import REQUESTED
 from raylm.runs.events import EVENTS_FILE, Message, Phase, PhaseStart, Send, append_event
@@ -94,7 +95,7 @@ def run_export(
         command += f" --output {quote_argument(to_location(output))}"
     remedy = f"The checkpoint is complete. Once the cluster has a node with more memory, run `{command}`."
     with open_supervisor(RunSupervisor, run, is_actor=True) as supervisor, open_channel(supervisor) as channel:
-        export = partial(_export_in_task, config, run, checkpoint, output, supervisor)
+        export = partial(_export_in_task, config, list_held_models(), run, checkpoint, output, supervisor)
         exported = call_on_worker(export, config.cluster, channel.send, remedy, node_id)
     wait_for_output(output or run.store / run.export.name)
     return exported
@@ -195,12 +196,17 @@ def _call_in_task(work: Callable[[], T], threads: int | None) -> T:
 
 
 def _export_in_task(
-    config: TrainConfig, run: RunDir, checkpoint: AnyPath, output: AnyPath | None, supervisor: Supervisor
+    config: TrainConfig,
+    models: Sequence[ModelFiles],
+    run: RunDir,
+    checkpoint: AnyPath,
+    output: AnyPath | None,
+    supervisor: Supervisor,
 ) -> "ExportResult":
     """Exports inside the Ray task. A run in object storage gets a temporary copy of what its model card needs."""
     if output:
         check_uploads(output)  # this node has its own credentials
-    with ExitStack() as stack, open_channel(supervisor) as channel:
+    with hold_models(models), ExitStack() as stack, open_channel(supervisor) as channel:
         local = stack.enter_context(open_existing_run(run.store, _CARD_FILES))
         here = replace(run, path=local.path) if run.uri else run
         return _export_here(config, here, checkpoint, output, channel.send, is_driver=False)

@@ -10,6 +10,7 @@ from raylm.cluster.nodes import find_nodes
 from raylm.cluster.ray_internals import is_node_draining
 from raylm.config.train import TrainConfig
 from raylm.console.worker_log import log_to_events
+from raylm.models.files.opened import hold_models
 from raylm.trainer.channel import Channel
 from raylm.trainer.data import WorkerData
 from raylm.trainer.job import THIS_PROCESS, Launcher, WorkerJob, WorkerResult
@@ -46,6 +47,7 @@ def train_in_process(job: WorkerJob, data: WorkerData, channel: Channel) -> Work
         record_failure(job.run_dir),
         explain_worker_errors(channel),
         log_to_events(channel.send, rank=0, is_driver=True),
+        hold_models(job.models),
     ):
         result = train_worker(
             job,

@@ -25,6 +25,7 @@ from raylm.cluster.waiting import ResourceWait, describe_wait, has_room
 from raylm.config.train import TrainConfig
 from raylm.console.worker_log import log_to_events
 from raylm.errors import ClusterError, RunDirError, StepError, TrainingError
+from raylm.models.files.opened import hold_models
 from raylm.runs.checkpoints.layout import find_newest_checkpoint, find_newest_step
 from raylm.runs.events import Message, Phase, PhaseStart
 from raylm.runs.run_dir import RunDir
@@ -85,6 +86,7 @@ def train_func(train_loop_config: dict[str, Any]) -> WorkerResult:
         open_channel(train_loop_config["supervisor"], rank=rank, timeout_s=cluster.stuck_timeout_s) as channel,
         explain_worker_errors(channel),
         log_to_events(channel.send, rank=rank, is_driver=False),
+        hold_models(job.models),
     ):
         if rank == 0 and uses_local_ray() and (group := ray.util.get_current_placement_group()):
             job.run_dir.placement_group.write_text(group.id.hex())  # for `free_placement_group`

@@ -9,7 +9,6 @@ from raylm.engines.defaults import CUDA_BYTES, ROLLOUT_GPU_SHARE
 from raylm.engines.footprint import estimate_footprint
 from raylm.engines.tensor_parallel import ACTIVATION_SHARE, EngineNeeds
 from raylm.engines.vllm_engine import choose_engine_dtype
-from raylm.models.files.folder import resolve_model_folder
 from raylm.objectives.module import LossModule
 from raylm.training.planning.hardware import Machines
 from raylm.training.planning.memory import Memory
@@ -57,11 +56,10 @@ def estimate_engine_memory(config: TrainConfig, module: LossModule, machines: Ma
     """Estimates the memory that a run's rollout engines need. `module` doesn't need its weights loaded."""
     if not (config.rollout and machines.engine_gpu_bytes):
         return EngineMemory()
-    folder = resolve_model_folder(config.model.path, needs_weights=False)
     setting = config.rollout.engine.get("dtype", "auto")
     options = {**config.rollout.engine, "revision": config.model.revision}
     has_bf16 = machines.gpu is None or machines.gpu.capability >= (8, 0)
-    dtype = choose_engine_dtype(setting, folder, options, on_gpu=True, has_bf16=has_bf16, for_rollouts=True)
+    dtype = choose_engine_dtype(setting, config.model.path, options, on_gpu=True, has_bf16=has_bf16, for_rollouts=True)
     arguments = {**config.rollout.engine, "dtype": dtype, "max_model_len": config.max_seq_len}
     unquantized = module.model.config.to_dict() | {"dtype": "bfloat16", "quantization_config": {}}
     model = estimate_footprint(unquantized, 2 * sum(weight.numel() for weight in module.parameters()), arguments)

@@ -16,9 +16,8 @@ from raylm.config.names import read_marked
 from raylm.config.train import TrainConfig
 from raylm.data.streaming.window_reader import WindowedDataset
 from raylm.errors import StorageError
-from raylm.models.files.download import fetch_model
-from raylm.models.files.folder import read_json, resolve_model_folder
 from raylm.models.files.generation_config import GENERATION_FILE
+from raylm.models.files.opened import open_model
 from raylm.runs.fingerprint import (
     Code,
     Model,
@@ -55,8 +54,7 @@ def fingerprint_inputs(config: TrainConfig) -> dict[str, str]:
         teacher = Model(objective.teacher, objective.teacher_revision, "sample")
         fingerprint["objective.teacher"] = fingerprint_content(teacher)
     if config.rollout and objective.is_online:
-        folder = fetch_model(resolve_model_folder(config.model.path), config.model.revision, weights=False)
-        generation = read_json(Path(folder, GENERATION_FILE))
+        generation = open_model(config.model.path, config.model.revision).read_json(GENERATION_FILE)
         # Rollouts ignore the file's sampling settings, and only agents' requests get its length limit.
         max_tokens = generation.get("max_new_tokens") if config.rollout.is_multi_turn else None
         fingerprint[f"model.path ({GENERATION_FILE})"] = compute_key(generation.get("eos_token_id"), max_tokens)

@@ -214,7 +214,7 @@ def test_a_template_that_ends_in_a_space_trains_the_natural_first_token(name: st
 def test_exports_and_servers_leave_out_that_space_too(tmp_path: Path) -> None:
     tokenizer = _with_template("like_smollm2", ENDS_IN_SPACE)
     tokenizer.save_pretrained(build_tiny_model(tmp_path))
-    served = resolve_template(ModelArgs(model=str(tmp_path)), str(tmp_path))
+    served = resolve_template(ModelArgs(model=str(tmp_path)))
     options = {"chat_template": served.engine["chat_template"], "add_generation_prompt": True, "return_dict": False}
     [sequences] = _tokenize(tokenizer, [chat("Q?", "Yes")])
     assert _find_prompts(sequences) == [tokenizer.apply_chat_template([user("Q?")], **options)]

@@ -18,8 +18,8 @@ from torch import Tensor
 
 from raylm.config.shared import ModelConfig
 from raylm.errors import ModelError
-from raylm.exporting.source import resolve_source_folder
 from raylm.models.files.folder import read_json
+from raylm.models.files.opened import resolve_local_model
 from raylm.models.files.weight_files import (
     check_conversion,
     find_weight_files,
@@ -27,7 +27,6 @@ from raylm.models.files.weight_files import (
     resolve_weights_folder,
 )
 from raylm.models.load import load_as_stored, load_model_config, read_stored_dtype
-from raylm.runs.resolve import resolve_model
 from raylm.storage.files import get_user_cache
 from raylm.storage.locks import lock_file
 from tests.support.published_models import FP8_BLOCK, read_tensors
@@ -296,7 +295,7 @@ def test_offline_a_snapshot_needs_only_the_files_that_are_read(
     (repository / f"trees/{snapshot.name}.json").write_text(json.dumps({"format_version": 1, "files": files}))
     (snapshot / missing).unlink(missing_ok=True)
     if missing.startswith("original/"):
-        assert resolve_source_folder(resolve_model("team/fp8")) == snapshot
+        assert resolve_local_model("team/fp8") == str(snapshot)
         assert read_tensors(convert("team/fp8"))["a.weight"].tolist() == SCALED
     else:
         with pytest.raises(ModelError, match="hf download team/fp8"):

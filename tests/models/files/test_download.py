@@ -8,9 +8,8 @@ import pytest
 
 from raylm.errors import ModelError, RaylmError, StorageError
 from raylm.models.files import download
-from raylm.models.files.download import fetch_model, read_model_version
-from raylm.models.files.folder import locate_model, resolve_local_model
-from raylm.runs.fingerprint import fingerprint_model
+from raylm.models.files.opened import locate_model, open_model, resolve_local_model
+from raylm.runs.fingerprint import Model, fingerprint_content, fingerprint_model
 from raylm.runs.resolve import resolve_model
 from raylm.storage.paths import AnyPath, copy_file
 from tests.support.uploads import upload
@@ -32,7 +31,7 @@ def test_only_model_files_are_downloaded(model: AnyPath, tiny_model_dir: Path, t
     client = boto3.client("s3")
     for name in (*unwanted, "1_Pooling/config.json"):
         client.put_object(Bucket="data", Key=f"base/{name}", Body=b"{}")
-    folder = Path(fetch_model(URI, weights=True))
+    folder = open_model(URI).fetch(weights=True)
     assert (folder / WEIGHTS).read_bytes() == (tiny_model_dir / WEIGHTS).read_bytes()
     assert (folder / "1_Pooling/config.json").is_file()
     assert not list(tmp_path.rglob("bad.*"))
@@ -47,13 +46,13 @@ def test_fingerprint_matches_the_folder_without_a_download(
 
 def test_replaced_objects_are_a_new_version(model: AnyPath) -> None:
     weights = (model / WEIGHTS).read_bytes()
-    version = read_model_version(URI)
-    old = fetch_model(URI, weights=True)
+    version = fingerprint_content(Model(URI))
+    old = open_model(URI).fetch(weights=True)
     (model / WEIGHTS).write_bytes(weights)
-    assert read_model_version(URI) == version
+    assert fingerprint_content(Model(URI)) == version
     (model / WEIGHTS).write_bytes(weights[:-4] + b"1234")
-    assert read_model_version(URI) != version
-    assert Path(fetch_model(URI, weights=True), WEIGHTS).read_bytes().endswith(b"1234")
+    assert fingerprint_content(Model(URI)) != version
+    assert Path(open_model(URI).fetch(weights=True), WEIGHTS).read_bytes().endswith(b"1234")
     assert Path(old, WEIGHTS).read_bytes() == weights
 
 
@@ -68,10 +67,10 @@ def test_object_replaced_during_its_download_is_discarded(model: AnyPath, monkey
         source.write_bytes(b"other")
         copy_file(source, target)
 
-    folder = fetch_model(URI, weights=False)
+    folder = open_model(URI).fetch()
     monkeypatch.setattr(download, "copy_file", replace_and_copy)
-    with pytest.raises(ModelError, match="was replaced during the download"):
-        fetch_model(URI, weights=True)
+    with pytest.raises(ModelError, match="was replaced while it was in use"):
+        open_model(URI).fetch(weights=True)
     assert not Path(folder, WEIGHTS).exists()
 
 

@@ -13,7 +13,8 @@ from transformers import AutoModelForCausalLM
 import raylm
 from raylm.config.shared import ModelConfig
 from raylm.errors import ModelError
-from raylm.models.files.folder import digest_file, locate_model, resolve_model_folder
+from raylm.models.files.folder import digest_file
+from raylm.models.files.opened import locate_model
 from raylm.models.load import load_model
 from tests.support.tiny_model import build_tiny_model
 
@@ -21,7 +22,7 @@ from tests.support.tiny_model import build_tiny_model
 def test_hub_ids_and_folders(tiny_model_dir: Path) -> None:
     assert locate_model("org/name") == "org/name"
     assert locate_model(str(tiny_model_dir)) == str(tiny_model_dir)
-    assert resolve_model_folder(str(tiny_model_dir)) == str(tiny_model_dir)
+    assert locate_model(str(tiny_model_dir)) == str(tiny_model_dir)
 
 
 @pytest.mark.parametrize(

@@ -23,8 +23,8 @@ from raylm.config.train import TrainConfig
 from raylm.engines.speculative import fetch_draft, make_speculative_config
 from raylm.errors import ModelError
 from raylm.inference.checks import check_engine
-from raylm.models.files.download import fetch_model
 from raylm.models.files.hub_snapshot import resolve_commit
+from raylm.models.files.opened import open_model
 from raylm.models.files.weight_files import resolve_engine_folder
 from raylm.models.load import build_meta_model, load_as_stored, load_model_config
 from raylm.serving.plan import plan_server
@@ -88,7 +88,7 @@ def test_a_dropped_connection_stops_a_run_and_does_not_change_the_retry(hub: Fak
     resolved = resolve(config).config
     assert resolved.model.revision == commit
     assert resolved.optimizer.learning_rate == pytest.approx(8e-4)
-    assert list_names(fetch_model(MODEL, weights=False)) == {*SETTINGS}
+    assert list_names(open_model(MODEL).fetch()) == {*SETTINGS}
 
 
 def test_a_dropped_connection_does_not_turn_captions_into_text(
@@ -150,8 +150,8 @@ def test_a_cached_draft_head_needs_no_tokenizer_and_no_login(hub: FakeHub, monke
 def test_only_what_is_needed_is_downloaded_and_only_once(hub: FakeHub, copy: str) -> None:
     copies = dict.fromkeys([copy, "pytorch_model.bin", "original/config.json"], b"copy")
     commit = hub.commit(SETTINGS | SHARDS | copies)
-    assert list_names(fetch_model(MODEL, weights=False)) == {*SETTINGS}
-    folder = fetch_model(MODEL, commit, weights=True)
+    assert list_names(open_model(MODEL).fetch()) == {*SETTINGS}
+    folder = str(open_model(MODEL, commit).fetch(weights=True))
     assert list_names(folder) == {*SETTINGS, *SHARDS}
     newer = hub.commit(SETTINGS)
     hub.requests.clear()
@@ -163,9 +163,9 @@ def test_only_what_is_needed_is_downloaded_and_only_once(hub: FakeHub, copy: str
 
 def test_a_new_commit_keeps_unchanged_weights_and_downloads_no_others(hub: FakeHub) -> None:
     hub.commit(SETTINGS | SHARDS)
-    fetch_model(MODEL, weights=True)
+    open_model(MODEL).fetch(weights=True)
     hub.commit(SETTINGS | SHARDS | {"b.safetensors": b"new"})
-    assert list_names(fetch_model(MODEL, resolve_commit(MODEL), weights=False)) == {*SETTINGS, "a.safetensors"}
+    assert list_names(open_model(MODEL, resolve_commit(MODEL)).fetch()) == {*SETTINGS, "a.safetensors"}
 
 
 def test_an_engine_gets_the_latest_draft(hub: FakeHub) -> None:
@@ -176,7 +176,7 @@ def test_an_engine_gets_the_latest_draft(hub: FakeHub) -> None:
 
 def test_whoever_can_read_a_model_can_read_its_listing(hub: FakeHub) -> None:
     commit = hub.commit(SETTINGS)
-    folder = Path(fetch_model(MODEL, weights=False))
+    folder = open_model(MODEL).fetch()
     assert (folder.parents[1] / f"trees/{commit}.json").stat().st_mode == (folder / "config.json").stat().st_mode
 
 
@@ -198,7 +198,7 @@ def test_a_rate_limit_is_waited_out_and_shows_no_signature(
     hub.commit(SETTINGS | SHARDS)
     hub.failures = LastingFailures({kind: 429})
     with caplog.at_level(logging.WARNING, "huggingface_hub"):
-        assert list_names(fetch_model(MODEL, weights=True)) == {*SETTINGS, *SHARDS}
+        assert list_names(open_model(MODEL).fetch(weights=True)) == {*SETTINGS, *SHARDS}
     assert waits_s == [201]
     assert "429" in caplog.text
     assert "signature" not in caplog.text
@@ -206,7 +206,7 @@ def test_a_rate_limit_is_waited_out_and_shows_no_signature(
 
 def test_a_cached_model_does_not_wait_for_a_rate_limit(hub: FakeHub) -> None:
     commit = hub.commit(SETTINGS | SHARDS)
-    fetch_model(MODEL, weights=True)
+    open_model(MODEL).fetch(weights=True)
     hub.requests.clear()
     hub.failures["revision"] = 429
     assert resolve_commit(MODEL) == commit
@@ -238,7 +238,7 @@ def test_settings_that_fail_to_download_are_not_replaced_by_defaults(hub: FakeHu
     snapshot_download(MODEL, ignore_patterns=missing)
     hub.is_cdn_down = True
     with pytest.raises(ModelError):
-        fetch_model(MODEL, weights=True)
+        open_model(MODEL).fetch(weights=True)
 
 
 @pytest.mark.parametrize("has_listing", [True, False])
@@ -253,9 +253,9 @@ def test_a_partial_snapshot_gets_the_download_command_until_the_hub_is_back(
     with monkeypatch.context() as patch:
         silence(hub, patch)
         with pytest.raises(ModelError, match=f"`hf download {MODEL}`"):
-            fetch_model(MODEL, weights=missing in SHARDS)
+            open_model(MODEL).fetch(weights=missing in SHARDS)
     hub.is_silent = False
-    assert missing in list_names(fetch_model(MODEL, weights=missing in SHARDS))
+    assert missing in list_names(open_model(MODEL).fetch(weights=missing in SHARDS))
 
 
 def test_a_process_waits_for_a_silent_hub_once(
@@ -267,12 +267,12 @@ def test_a_process_waits_for_a_silent_hub_once(
         silence(hub, patch)
         for _ in range(3):
             assert resolve_commit(MODEL) == commit
-            assert fetch_model(MODEL, commit, weights=True) == folder
+            assert str(open_model(MODEL, commit).fetch(weights=True)) == folder
     assert hub.requests.total() <= 1
     assert [record.name for record in caplog.records].count(hub_client.__name__) == 1
     hub.is_silent = False
     monkeypatch.setattr(hub_client, "_OUTAGE_S", 0)
-    assert "LICENSE" in list_names(fetch_model(MODEL, commit, weights=True))
+    assert "LICENSE" in list_names(open_model(MODEL, commit).fetch(weights=True))
 
 
 def test_misspelled_forbidden_and_private_models_say_why(hub: FakeHub, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -315,7 +315,7 @@ class OwnConfig(LlamaConfig): model_type = "own"
 class OwnModel(LlamaForCausalLM): config_class = OwnConfig
 """
     commit = hub.commit({**files, "config.json": json.dumps(settings).encode(), "own.py": code})
-    fetch_model(MODEL, commit, weights=True)
+    open_model(MODEL, commit).fetch(weights=True)
     hub.requests.clear()
     config = ModelConfig(path=MODEL, revision=commit, trust_remote_code=True)
     for model in (build_meta_model(config), load_as_stored(config)):

@@ -10,7 +10,8 @@ from transformers import AutoConfig, AutoModelForCausalLM
 
 import raylm
 from raylm.exporting.save import export_model
-from raylm.models.files.folder import read_json, write_model_folder
+from raylm.models.files.folder import read_json
+from raylm.models.files.writing import write_model_folder
 from raylm.models.tokenizer import load_tokenizer
 from tests.support.families import FAMILIES, SMALL
 from tests.support.in_process import train

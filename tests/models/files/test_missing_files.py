@@ -8,7 +8,7 @@ import pytest
 
 from raylm.config.shared import ModelConfig
 from raylm.errors import ModelError
-from raylm.models.files.folder import locate_model
+from raylm.models.files.opened import locate_model
 from raylm.models.load import load_model_config
 from raylm.models.tokenizer import load_tokenizer
 from tests.support.fake_hub import FakeHub

@@ -13,7 +13,7 @@ from huggingface_hub import hf_hub_download
 
 from raylm.config.train import TrainConfig
 from raylm.errors import RaylmError, RunDirError
-from raylm.models.files.download import fetch_model
+from raylm.models.files.opened import open_model
 from raylm.runs.checkpoints import writer
 from raylm.runs.checkpoints.layout import CheckpointMeta, list_checkpoints, prune_checkpoints
 from raylm.runs.run_dir import RunDir
@@ -202,7 +202,7 @@ def test_object_storage_needs_no_checkpoints(bucket: object, tmp_path: Path, mon
     settings = ["export.enabled=true", "objective.name=distill", "objective.teacher=s3://data/teacher"]
     config = make_config(tmp_path, tmp_path, *settings)
     assert "HF_HOME" in assert_needs(config, 270, uri="s3://data/run").remedy
-    fetch_model("s3://data/teacher", weights=True)
+    open_model("s3://data/teacher").fetch(weights=True)
     assert_needs(config, 200, uri="s3://data/run")
 
 
