@@ -1,9 +1,9 @@
-"""Speeds up training with faster forms of LoRA layers, RMSNorm and rotary embeddings.
+"""Speeds up training with faster forms of RMSNorm and rotary embeddings. fast_lora.py has LoRA's.
 
 They use only PyTorch's operators, and round activations where a bf16 model would. Weights keep their dtypes and names,
-and modules are still called as modules, which ZeRO-3 and QLoRA need. In fp32, only LoRA layers change. A 16-bit model
-without autocast runs its original code. benchmarks/gpu_estimate.py counts the savings. They replace the layers of
-Transformers 5.19 and PEFT 0.21; drop one once it shows no saving there.
+and modules are still called as modules, which ZeRO-3 and QLoRA need. Without autocast, a model runs its original code.
+benchmarks/gpu_estimate.py counts the savings. They replace the layers of Transformers 5.19; drop one once it shows no
+saving there.
 """
 
 import inspect
@@ -27,7 +27,8 @@ class FastLayer(nn.Module):
     is_bypassed: bool
     """Whether to run the original code, which the gradient check compares against."""
 
-    def _is_fast(self, states: Tensor) -> bool:
+    def is_fast(self, states: Tensor) -> bool:
+        """Returns whether to use the fast form for these states."""
         device_type = "cpu" if states.is_meta else states.device.type  # plans use the CPU's autocast setting
         return not self.is_bypassed and torch.is_autocast_enabled(device_type)
 
@@ -36,34 +37,17 @@ def use_fast_layers(model: "PreTrainedModel") -> None:
     """Switches the layers that have a fast form to it, and leaves all others alone. The model needs no weights."""
     from transformers.modeling_layers import GradientCheckpointingLayer
 
-    for layer in model.modules():
-        if _is_plain_lora(layer):
-            _make_fast(layer, _AdapterFirst)
     for layer in model.get_decoder().modules():
         if _is_from_transformers(layer, "RotaryEmbedding") and _list_arguments(layer)[:1] == ["x"]:
-            _make_fast(layer, _RoundedRotary)
+            make_fast(layer, _RoundedRotary)
         elif isinstance(layer, GradientCheckpointingLayer):  # not the final norm, because score heads need fp32
             _fuse_norms(layer)
 
 
-class _AdapterFirst(FastLayer):
-    """Scales LoRA's narrow product instead of the wide one, and skips PEFT's cast of the input to fp32.
-
-    The frozen layer runs last, so gradient checkpointing can stop recomputing before a block's last large matmul. Its
-    output is added in place, so a call allocates two wide tensors instead of PEFT's four.
-    """
-
-    def _is_fast(self, states: Tensor) -> bool:
-        needs_no_cast = states.dtype == torch.float32  # the adapters' dtype
-        return super()._is_fast(states) or (needs_no_cast and not self.is_bypassed)
-
-    def forward(self, x: Tensor, *args: object, **kwargs: object) -> Tensor:
-        is_plain_call = self.active_adapters == ["default"] and not args and not kwargs
-        if self.disable_adapters or self.merged or not is_plain_call or not self._is_fast(x):
-            return cast(Tensor, super().forward(x, *args, **kwargs))
-        [name] = self.active_adapters
-        narrow = self.lora_A[name](self.lora_dropout[name](x)) * self.scaling[name]
-        return cast(Tensor, self.lora_B[name](narrow).add_(self.base_layer(x)))
+def make_fast(layer: nn.Module, mixin: type) -> None:
+    """Gives a layer a `FastLayer` mixin."""
+    add_mixin(layer, mixin)
+    layer.is_bypassed = False
 
 
 class _FusedNorm(FastLayer):
@@ -72,7 +56,7 @@ class _FusedNorm(FastLayer):
     weight_offset: int
 
     def forward(self, hidden_states: Tensor) -> Tensor:
-        if not self._is_fast(hidden_states):
+        if not self.is_fast(hidden_states):
             return cast(Tensor, super().forward(hidden_states))
         weight = self.weight.float()
         if self.weight_offset:
@@ -88,25 +72,16 @@ class _RoundedRotary(FastLayer):
     """
 
     def forward(self, x: Tensor, *args: object, **kwargs: object) -> object:
-        if self._is_fast(x):
+        if self.is_fast(x):
             x = x.detach().to(get_matmul_dtype(x))
         return super().forward(x, *args, **kwargs)
-
-
-def _is_plain_lora(layer: nn.Module) -> bool:
-    """Excludes variants such as DoRA, and adapters with a bias, which would have to be scaled too."""
-    if not hasattr(layer, "lora_A"):  # PEFT is slow to import
-        return False
-    from peft.tuners.lora import Linear
-
-    return type(layer) is Linear and not layer.lora_variant and not any(layer.lora_bias.values())
 
 
 def _fuse_norms(block: nn.Module) -> None:
     for layer in block.modules():
         if _is_from_transformers(layer, "RMSNorm") and (offset := _find_weight_offset(layer)) is not None:
             layer.weight_offset = offset
-            _make_fast(layer, _FusedNorm)
+            make_fast(layer, _FusedNorm)
 
 
 def _find_weight_offset(norm: nn.Module) -> int | None:
@@ -133,8 +108,3 @@ def _is_from_transformers(layer: nn.Module, suffix: str) -> bool:
 
 def _list_arguments(layer: nn.Module) -> list[str]:
     return list(inspect.signature(layer.forward).parameters)
-
-
-def _make_fast(layer: nn.Module, mixin: type) -> None:
-    add_mixin(layer, mixin)
-    layer.is_bypassed = False

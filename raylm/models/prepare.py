@@ -15,6 +15,7 @@ from raylm.config.train import TrainConfig
 from raylm.errors import ModelError
 from raylm.models.attention.sparse import find_indexers
 from raylm.models.fast_layers import use_fast_layers
+from raylm.models.fast_lora import use_fast_lora
 from raylm.models.gradient_checkpointing import enable_checkpointing
 from raylm.models.lora.apply import add_lora, add_trainable_tokens
 from raylm.models.nf4 import adopt_published_quantization
@@ -63,6 +64,7 @@ def prepare_model(model: "PreTrainedModel", config: TrainConfig) -> "PreTrainedM
     if config.objective.spec.row_kind != SUPERVISED:
         disable_dropout(model)
     if config.training.fast_layers:
+        use_fast_lora(unwrap_model(model))
         use_fast_layers(unwrap_model(model))
     enable_checkpointing(unwrap_model(model), config.training)
     if config.training.compile is True:

@@ -1,6 +1,7 @@
 """Fast layers differ from the code of Transformers and PEFT only in rounding."""
 
 import copy
+from collections import Counter
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -9,6 +10,7 @@ import peft
 import pytest
 import torch
 from torch import Tensor, nn
+from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils.flop_counter import FlopCounterMode
 from transformers.models.gemma4.modeling_gemma4 import Gemma4RMSNorm
 from transformers.models.llama.modeling_llama import LlamaRMSNorm
@@ -17,6 +19,7 @@ from transformers.models.qwen4_exp.modeling_qwen4_exp import Qwen4ExpTextRMSNorm
 from raylm.config.trainer import LoraConfig
 from raylm.models.experts.routers import ExpertChoices
 from raylm.models.fast_layers import FastLayer, use_fast_layers
+from raylm.models.fast_lora import use_fast_lora
 from raylm.models.lora.apply import add_lora
 from raylm.models.structure import unwrap_model
 from raylm.objectives.gradients import ComputePath, follow_path
@@ -74,6 +77,7 @@ def test_gradients_stay_close_to_fp32(family: str) -> None:
     with module.reuse_experts(ExpertChoices()):
         exact = _compute_gradients(module, "fp32")
         plain = _compute_gradients(module)
+        use_fast_lora(model)
         use_fast_layers(model)
         fast = _compute_gradients(module)
     assert _measure_error(fast, exact) < 2 * _measure_error(plain, exact)
@@ -85,13 +89,14 @@ def test_gradients_stay_close_to_fp32(family: str) -> None:
     ("precision", "settings"),
     [
         ("bf16", [LORA, "lora.dropout=0.5", "lora.use_rslora=true", "training.gradient_checkpointing=true"]),
+        ("bf16", [LORA, "lora.dropout=0.5", "lora.alpha=7"]),
         ("bf16", [LORA, "lora.use_dora=true"]),
         ("bf16", [LORA, "lora.modules_to_save=[input_layernorm]"]),
         ("bf16", ["training.method=qlora"]),
         ("fp16", [LORA]),
         ("fp32", [LORA, "lora.alpha=7"]),
     ],
-    ids=["dropout", "dora", "trained norm", "qlora", "fp16", "fp32"],
+    ids=["recomputed", "dropout", "dora", "trained norm", "qlora", "fp16", "fp32"],
 )
 def test_the_setting_changes_only_rounding(precision: str, settings: list[str], tiny_model_dir: Path) -> None:
     fast = _compute_gradients(_load(tiny_model_dir, *settings, precision=precision), precision)
@@ -118,6 +123,41 @@ def test_a_lora_layer_allocates_half_as_much(settings: list[str], num_outputs: i
         output = layer(states)
     allocated = sum(max(0, event.self_cpu_memory_usage) for event in profile.events())
     assert allocated // output.nbytes == num_outputs
+
+
+class Operations(TorchDispatchMode):
+    def __init__(self) -> None:
+        super().__init__()
+        self.counts: Counter[str] = Counter()
+
+    def __torch_dispatch__(self, operator, types, args=(), kwargs=None):
+        self.counts[operator.overloadpacket.__name__] += 1
+        return operator(*args, **(kwargs or {}))
+
+
+def test_an_adapter_adds_only_matmuls_and_one_sum_and_its_modules_are_called(tiny_model_dir: Path) -> None:
+    counts = []
+    for targets in ("[q_proj]", "[q_proj,up_proj]"):
+        module = _load(tiny_model_dir, LORA, f"lora.target_modules={targets}")
+        called = set()
+        for name, layer in module.named_modules():
+            layer.register_forward_hook(lambda *_, name=name, called=called: called.add(name))
+        with Operations() as operations:
+            _compute_gradients(module)
+        counts.append(operations.counts)
+        assert {name.rpartition(".")[0] for name, weight in module.named_parameters() if "_proj" in name} <= called
+    added = counts[1] - counts[0]
+    kernels = {name: count for name, count in added.items() if not name.endswith(("t", "view", "empty_like", "detach"))}
+    assert kernels == {"mm": 2 * 5, "addmm_": 2, "add": 2}  # in two blocks
+
+
+def test_an_adapter_that_does_not_run_gets_no_gradient(tiny_model_dir: Path) -> None:
+    module = _load(tiny_model_dir, LORA)
+    mlp = unwrap_model(module.model).model.layers[0].mlp
+    mlp.forward = lambda states: mlp.down_proj(mlp.up_proj(states))
+    _compute_gradients(module)
+    missing = {name for name, weight in module.named_parameters() if weight.requires_grad and weight.grad is None}
+    assert {name.partition("layers.")[2].partition(".lora")[0] for name in missing} == {"0.mlp.gate_proj"}
 
 
 def test_checkpointing_skips_each_blocks_last_matmul(tiny_model_dir: Path) -> None:
@@ -181,7 +221,7 @@ def test_other_adapters_keep_their_code(options: dict[str, bool], change: Callab
     peft.get_peft_model(plain, peft.LoraConfig(target_modules=["q_proj"], lora_alpha=20, **options))
     _randomize_adapters(plain)
     fast = copy.deepcopy(plain)
-    use_fast_layers(fast)
+    use_fast_lora(fast)
     outputs = []
     for model in (plain, copy.deepcopy(fast)):  # a copy must not refer to the original's layers
         layer = model.model.layers[0].self_attn.q_proj
