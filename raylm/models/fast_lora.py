@@ -86,7 +86,7 @@ class _RoundsFactors(nn.Module):
             return super().forward(*args, **kwargs)
         finally:
             for layer in self.fast_lora_layers:
-                vars(layer)["factors"] = ()  # a module's own `__setattr__` is slow
+                layer.__dict__["factors"] = ()  # a module's own `__setattr__` is slow
 
     def _set_factors(self, states: Tensor) -> None:
         layers = [layer for layer in self.fast_lora_layers if layer.is_fast(states)]
@@ -99,7 +99,7 @@ class _RoundsFactors(nn.Module):
         is_recomputed = self.gradient_checkpointing and self.training
         for index, layer in enumerate(layers):
             accumulates = not is_recomputed and type(layer.base_layer) is nn.Linear  # others may still need the output
-            vars(layer).update(factors=factors[2 * index : 2 * index + 2], accumulates=accumulates)
+            layer.__dict__.update(factors=factors[2 * index : 2 * index + 2], accumulates=accumulates)
 
 
 class _ConvertFactors(torch.autograd.Function):
