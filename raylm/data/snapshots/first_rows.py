@@ -71,7 +71,7 @@ class FilterMailbox:
     """Passes a filter from the driver to tasks that have already started, through a named actor."""
 
     def __init__(self) -> None:
-        self._name = f"raylm-columns-{uuid.uuid4().hex}"
+        self.name = f"raylm-columns-{uuid.uuid4().hex}"
 
     def publish(self, column_filter: ColumnFilter) -> Any:
         """Returns the actor, which ends when it's no longer referenced."""
@@ -81,14 +81,14 @@ class FilterMailbox:
             def get(self) -> ColumnFilter:
                 return column_filter
 
-        return ray.remote(Holder).options(name=self._name, num_cpus=0).remote()
+        return ray.remote(Holder).options(name=self.name, num_cpus=0).remote()
 
     def fetch(self) -> ColumnFilter | None:
         """Returns the filter, or None if it isn't there yet, or its node was lost."""
         import ray
 
         try:
-            column_filter: ColumnFilter = ray.get(ray.get_actor(self._name).get.remote())
+            column_filter: ColumnFilter = ray.get(ray.get_actor(self.name).get.remote())
         except (ValueError, ray.exceptions.RayActorError):
             return None
         return column_filter

@@ -95,7 +95,7 @@ def inspect_upload(path: Path, answers: Mapping[str, str]) -> UploadView:
 def _ask(view: UploadView, name: str, answers: Mapping[str, str]) -> UploadView:
     """Adds one of _CHOICES, with its answer if there is one."""
     answer = answers.get(name)
-    layout = view.layout.model_copy(update={name: answer if answer in _CHOICES[name] else None})
+    layout = FileLayout.model_validate({**dict(view.layout), name: answer if answer in _CHOICES[name] else None})
     return replace(view, layout=layout, choices=view.choices | {name: _CHOICES[name]})
 
 
