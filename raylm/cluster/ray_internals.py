@@ -21,9 +21,11 @@ from pathlib import Path
 from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
+from raylm.cluster.node_calls import start_actor
 from raylm.utils.environment import set_variables
 
 if TYPE_CHECKING:
+    from ray.actor import ActorHandle
     from ray.air.execution._internal.tracked_actor_task import TrackedActorTask
     from ray.data import Dataset
     from ray.serve import Deployment
@@ -314,10 +316,51 @@ def import_nvml() -> ModuleType:
 # Ray Train
 
 
-def keep_sigint_handler(trainer: "TorchTrainer") -> None:
-    """Stops a trainer from installing its Ctrl-C handler, which aborts without a checkpoint (#53600). Ray has no
-    setting for this."""
-    vars(trainer)["_register_sigint_handler"] = lambda controller: None
+def start_train_controller(prepare: Callable[[], None]) -> "ActorHandle":
+    """Starts Ray Train's controller on this node, and the actor through which it asks for workers, before their run is
+    known. `fit()` would start one after the other, and wait for the imports of each. Neither reserves a CPU or GPU.
+
+    Args:
+        prepare: Runs in the controller while it waits for `use_controller`.
+    """
+    import ray
+    from ray.data._internal.cluster_autoscaler.default_autoscaling_coordinator import (
+        get_or_create_autoscaling_coordinator,
+    )
+    from ray.train.v2._internal.constants import get_env_vars_to_propagate
+    from ray.train.v2._internal.execution import controller
+
+    class TrainController(controller.TrainController):
+        def __init__(self) -> None:
+            prepare()
+
+        def begin(self, **arguments: Any) -> None:
+            super().__init__(**arguments)
+
+    get_or_create_autoscaling_coordinator()
+    variables = {"RAY_WARN_BLOCKING_GET_INSIDE_ASYNC": "0", **get_env_vars_to_propagate()}
+    node = ray.get_runtime_context().get_node_id()
+    return start_actor(node, TrainController, runtime_env={"env_vars": variables})
+
+
+def use_controller(trainer: "TorchTrainer", controller: "ActorHandle") -> None:
+    """Makes a trainer's `fit()` run on a controller from `start_train_controller`. It then leaves out its Ctrl-C
+    handler too, which aborts without a checkpoint (#53600)."""
+    import ray
+
+    def run_controller(**arguments: Any) -> Any:
+        ray.get(controller.begin.remote(**arguments))
+        ray.get(controller.run.remote())
+        return ray.get(controller.get_result.remote())
+
+    vars(trainer)["_initialize_and_run_controller"] = run_controller
+
+
+def skip_dataset_manager(trainer: "TorchTrainer") -> None:
+    """Keeps a trainer from starting the actor that deals out `datasets=`. Ray 2.61 starts it even if there are none."""
+    from ray.train.v2._internal.callbacks.datasets import DatasetsCallback
+
+    _drop_callback(trainer, DatasetsCallback)
 
 
 def skip_placement_group_cleaner(trainer: "TorchTrainer") -> None:
@@ -329,8 +372,11 @@ def skip_placement_group_cleaner(trainer: "TorchTrainer") -> None:
     """
     from ray.train.v2._internal.callbacks.placement_group_callback import PlacementGroupCleanerCallback
 
-    callbacks = trainer._create_default_callbacks()
-    others = [callback for callback in callbacks if not isinstance(callback, PlacementGroupCleanerCallback)]
+    _drop_callback(trainer, PlacementGroupCleanerCallback)
+
+
+def _drop_callback(trainer: "TorchTrainer", kind: type) -> None:
+    others = [callback for callback in trainer._create_default_callbacks() if not isinstance(callback, kind)]
     vars(trainer)["_create_default_callbacks"] = lambda: others
 
 

@@ -16,10 +16,11 @@ from typing import TYPE_CHECKING, Any
 from raylm.cluster.connection import WORKER_ENVIRONMENT, is_on_cluster, quiet_ray, uses_local_ray
 from raylm.cluster.ray_internals import (
     is_preempted,
-    keep_sigint_handler,
     limit_elastic_workers,
     make_controller_callback,
+    skip_dataset_manager,
     skip_placement_group_cleaner,
+    use_controller,
 )
 from raylm.cluster.waiting import ResourceWait, describe_wait, has_room
 from raylm.config.train import TrainConfig
@@ -33,6 +34,7 @@ from raylm.storage.paths import AnyPath
 from raylm.trainer.channel import Channel, open_channel
 from raylm.trainer.job import Launcher, Resources, WorkerJob, WorkerResult
 from raylm.trainer.supervisor import Request
+from raylm.training.launch.controller import take_controller
 from raylm.training.launch.failures import (
     describe_lost_workers,
     explain_error,
@@ -56,16 +58,12 @@ from raylm.training.launch.nodes import (
     wait_for_results,
 )
 from raylm.training.launch.startup import import_model_code
-from raylm.utils.environment import set_default_variables
 
 if TYPE_CHECKING:
     from ray.train import Result, UserCallback
     from ray.train.torch import TorchConfig, TorchTrainer
 
     from raylm.trainer.data import WorkerData
-
-_CONTROLLER_ENVIRONMENT = {"RAY_TRAIN_HEALTH_CHECK_INTERVAL_S": "0.5"}
-"""Polls faster than Ray Train's default of 2 s, because ending a run takes two polls: the last report and the exit."""
 
 
 def train_func(train_loop_config: dict[str, Any]) -> WorkerResult:
@@ -157,12 +155,13 @@ def guard(trainer: "TorchTrainer", job: WorkerJob) -> Iterator[None]:
     from ray.exceptions import RayError
     from ray.train import TrainingFailedError
 
-    keep_sigint_handler(trainer)
+    use_controller(trainer, take_controller())
+    skip_dataset_manager(trainer)
     if not is_on_cluster():
         skip_placement_group_cleaner(trainer)  # `free_placement_group` replaces it
     if job.config.cluster.is_elastic:
         limit_elastic_workers(trainer, partial(limit_workers, job.config.cluster.placement, job.resources))
-    with record_failure(job.run_dir), set_default_variables(_CONTROLLER_ENVIRONMENT):
+    with record_failure(job.run_dir):
         try:
             yield
         except (TrainingFailedError, RayError) as error:

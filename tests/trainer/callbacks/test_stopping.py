@@ -118,13 +118,6 @@ def test_the_first_signal_asks_for_a_stop_and_the_second_one_ends(
     assert [signal.getsignal(one) for one in (signal.SIGTERM, signal.SIGINT)] == former
 
 
-def test_ray_train_still_has_the_handler_that_raylm_replaces() -> None:
-    """Ray's handler would abort a run on ctrl-c, without a checkpoint (`_trainer_class`)."""
-    from ray.train.torch import TorchTrainer
-
-    assert callable(TorchTrainer._register_sigint_handler)
-
-
 def test_a_run_stops_when_evaluations_no_longer_improve_and_exports(tiny_model_dir: Path, tmp_path: Path) -> None:
     settings = ["data.eval=unused.json", "training.eval_interval_steps=1", "training.early_stopping_patience=2"]
     settings += ["optimizer.learning_rate=1.0", "export.enabled=true"]  # so large that the loss soon rises
