@@ -5,9 +5,11 @@ import pytest
 
 from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
-from raylm.errors import RunDirError
+from raylm.errors import ModelError, RunDirError
 from raylm.runs.naming import claim_output
 from raylm.runs.run_dir import MARKER, locate_run
+from tests.support.conversations import PAIRS, WriteDataset
+from tests.support.in_process import train
 
 NAME = "smollm2-135m-instruct-chats"
 
@@ -51,6 +53,14 @@ def test_a_generic_file_name_gets_its_folders_name() -> None:
 def test_a_refused_start_does_not_use_up_a_name() -> None:
     fill(choose(), MARKER, "events.jsonl")
     assert choose().name == NAME
+
+
+@pytest.mark.integration
+def test_a_refused_start_has_no_advice_to_resume(tiny_model_dir: Path, write_dataset: WriteDataset) -> None:
+    settings = {"model": str(tiny_model_dir), "data": str(write_dataset(PAIRS)), "lora.target_modules": ["nope"]}
+    with pytest.raises(ModelError, match="nope") as caught:
+        train(settings)
+    assert "output=" not in caught.value.remedy
 
 
 def test_runs_that_start_together_get_different_folders() -> None:

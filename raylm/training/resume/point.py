@@ -10,9 +10,9 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 
 from raylm.config.train import TrainConfig
-from raylm.errors import CheckpointError, DataError, DoesNotFitError, LateDataError, RaylmError, RunDirError
+from raylm.errors import CheckpointError, RaylmError, RunDirError
 from raylm.optim.schedules import compute_learning_rate_factor
-from raylm.runs.attempts import Attempt, read_attempts
+from raylm.runs.attempts import ATTEMPTS_FILE, Attempt, read_attempts
 from raylm.runs.checkpoints.layout import (
     find_newest_checkpoint,
     list_checkpoint_folders,
@@ -21,7 +21,7 @@ from raylm.runs.checkpoints.layout import (
 from raylm.runs.metrics import read_metrics
 from raylm.runs.opening import describe_existing_result
 from raylm.runs.recording import dump_stored_settings
-from raylm.runs.run_dir import RunDir
+from raylm.runs.run_dir import RunDir, locate_run
 from raylm.runs.storage import restore_history
 from raylm.runs.untrusted import check_locations
 from raylm.storage.filesystem import format_path, get_scheme, join_url
@@ -172,12 +172,12 @@ def _find_unsaved(run: RunDir) -> Attempt | None:
 def name_chosen_output(config: TrainConfig) -> Iterator[None]:
     """Adds the folder that `output=auto` chose to the block's errors, since repeating the command may choose another.
 
-    Leaves out the errors that refuse a run's data or size, which never advise resuming it.
+    A start that's refused before its first attempt leaves no run to resume.
     """
     try:
         yield
     except RaylmError as error:
-        if isinstance(error, LateDataError) or not isinstance(error, DataError | DoesNotFitError):
+        if (locate_run(config).path / ATTEMPTS_FILE).is_file():
             advice = f"To resume or overwrite this run, also set output={quote_argument(format_output(config))}."
             error.replace_remedy(f"{error.remedy} {advice}".lstrip())
         raise
