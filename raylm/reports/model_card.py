@@ -18,6 +18,7 @@ from raylm.data.snapshots.folders import find_digest
 from raylm.models.files.folder import sign_card
 from raylm.models.files.hub_snapshot import is_hub_id
 from raylm.runs.attempts import Attempt, DatasetRecord, describe_code_changes
+from raylm.runs.changes import matches
 from raylm.runs.checkpoints.layout import CheckpointMeta
 from raylm.runs.environment import describe_host
 from raylm.runs.metrics import read_metrics
@@ -29,6 +30,8 @@ from raylm.utils.formatting import escape_controls, format_command, format_count
 
 _PACKAGES = ("raylm", "torch", "transformers", "peft")
 _RESULTS = ("train/loss", "train/accuracy", "train/reward")
+_PLANNED = ("cluster.num_workers", "training.strategy|micro_batch_tokens|gradient_checkpointing|compile")
+"""Settings that raylm chooses for the machines. Unless the user gave them, a recipe leaves them to the reader's."""
 
 
 def write_model_card(config: TrainConfig, run: RunDir, folder: Path, meta: CheckpointMeta) -> None:
@@ -113,7 +116,8 @@ def _select_public_settings(attempt: Attempt) -> dict[str, Any]:
     """Returns the settings that differ from their defaults, by dotted key."""
     config = attempt.load_config()
     changed = flatten_settings(config, changed=True) | find_overridden_settings(config)  # even if they are defaults
-    settings: dict[str, Any] = hide_folders(hide_secrets(changed))
+    kept = {key: value for key, value in changed.items() if key in attempt.given or not matches(key, _PLANNED)}
+    settings: dict[str, Any] = hide_folders(hide_secrets(kept))
     settings["data.date"] = config.data.date.isoformat()  # the default is the current day
     return settings
 

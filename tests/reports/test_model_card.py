@@ -69,6 +69,13 @@ def test_a_card_repeats_its_run_and_keeps_what_the_user_writes(tmp_path: Path) -
     assert file not in list_model_files(file.parent)  # so an export keeps it
 
 
+def test_a_recipe_leaves_open_what_raylm_chose_for_the_machines(tmp_path: Path) -> None:
+    chosen = {"cluster.num_workers": 1, "training.strategy": "single", "training.gradient_checkpointing": False}
+    given = {"training.compile": True}
+    recipe = recipe_of(card_of(tmp_path, 7, replace(attempt(0, chosen | given), given=given)))
+    assert (recipe.training, recipe.cluster.num_workers) == (load_config(TrainConfig, SETTINGS, given).training, "auto")
+
+
 def test_a_card_has_the_settings_of_each_attempt(tmp_path: Path) -> None:
     first = attempt(0, {"optimizer.weight_decay": 0.5})
     longer = attempt(7, {"training.max_steps": 12}, code="repaired")
