@@ -48,8 +48,8 @@ def _choice(key: str, name: str, value: str) -> Feature:
 
 COMPILE = Feature("training.compile", is_on=lambda value: value is True)
 DEEPSPEED = _choice("strategy", "strategy", "deepspeed")
-_QLORA = _choice("training.method", "method", "qlora")
-_LISA = _choice("training.method", "method", "lisa")
+_QLORA = Feature("method.quantized", "method=qlora")
+_LISA = Feature("method.rotates_blocks", "method=lisa")
 _FP16 = _choice("training.precision", "precision", "fp16")
 _EMA = Feature("training.ema_decay")
 _EXPERT_ADAPTERS = Feature("lora.expert_rank")

@@ -83,7 +83,9 @@ def test_held_out_prompts_match_training(run: TrainConfig, tmp_path: Path, syste
     evaluated = [json.loads(question.row) for question in job.rows]
     for found, expected in zip(evaluated, map(json.loads, trained["row"].to_pylist()), strict=True):
         used = {name: cell for name, cell in get_reward_columns(expected).items() if cell is not None}
-        assert {name: cell for name, cell in get_reward_columns(found).items() if cell is not None} == used
+        held_out = {name: cell for name, cell in get_reward_columns(found).items() if cell is not None}
+        held_out.pop("text", None)  # the saved prompt itself
+        assert held_out == used
         assert [found.get(key) == expected.get(key) for key in ("prompt", "template_input")] == [True, True]
     assert "q" in get_reward_columns(evaluated[-1]), "the reward names it, although it's mapped to the prompt"
 

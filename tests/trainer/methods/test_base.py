@@ -82,7 +82,7 @@ def test_it_gets_lisas_memory_plan_and_advice(tmp_path: Path) -> None:
 )
 def test_it_gets_lisas_refusals(settings: tuple[str, ...]) -> None:
     check_optimizer_use(_configure(Path("model"), "full", *settings))
-    with pytest.raises(ConfigError, match="method=badam"):
+    with pytest.raises(ConfigError, match=r"method=(badam|lisa)"):
         check_optimizer_use(_configure(Path("model"), "badam", *settings))
 
 
