@@ -343,12 +343,13 @@ def start_train_controller(prepare: Callable[[], None]) -> "ActorHandle":
     return start_actor(node, TrainController, runtime_env={"env_vars": variables})
 
 
-def use_controller(trainer: "TorchTrainer", controller: "ActorHandle") -> None:
+def use_controller(trainer: "TorchTrainer", take_controller: Callable[[], "ActorHandle"]) -> None:
     """Makes a trainer's `fit()` run on a controller from `start_train_controller`. It then leaves out its Ctrl-C
     handler too, which aborts without a checkpoint (#53600)."""
     import ray
 
     def run_controller(**arguments: Any) -> Any:
+        controller = take_controller()  # it ends with its last handle, so the trainer must not keep one
         ray.get(controller.begin.remote(**arguments))
         ray.get(controller.run.remote())
         return ray.get(controller.get_result.remote())

@@ -26,6 +26,17 @@ def pause_collection() -> Iterator[None]:
 
 
 @contextmanager
+def skip_full_collections() -> Iterator[None]:
+    """Collects only young objects in the block. Unlike `pause_collection`, it leaves no backlog."""
+    young, middle, old = gc.get_threshold()
+    gc.set_threshold(young, middle, _NEVER)
+    try:
+        yield
+    finally:
+        gc.set_threshold(young, middle, old)
+
+
+@contextmanager
 def freeze_imports(module: str, *, runs_user_code: bool = False) -> Iterator[None]:
     """Collects only young objects in the block, and exempts everything that exists at its end from garbage collection.
     Use it only in raylm's own processes.
@@ -38,12 +49,8 @@ def freeze_imports(module: str, *, runs_user_code: bool = False) -> Iterator[Non
     if module in sys.modules:
         yield
         return
-    young, middle, old = gc.get_threshold()
-    gc.set_threshold(young, middle, _NEVER)
-    try:
+    with skip_full_collections():
         yield
-    finally:
-        gc.set_threshold(young, middle, old)
     gc.freeze()
     atexit.register(_unfreeze_if_needed, runs_user_code)
 

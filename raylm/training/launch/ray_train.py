@@ -155,7 +155,7 @@ def guard(trainer: "TorchTrainer", job: WorkerJob) -> Iterator[None]:
     from ray.exceptions import RayError
     from ray.train import TrainingFailedError
 
-    use_controller(trainer, take_controller())
+    use_controller(trainer, take_controller)
     skip_dataset_manager(trainer)
     if not is_on_cluster():
         skip_placement_group_cleaner(trainer)  # `free_placement_group` replaces it

@@ -12,7 +12,7 @@ from raylm.config.names import read_marked
 from raylm.config.train import TrainConfig
 from raylm.training.launch.controller import keep_controller_ready
 from raylm.utils.cores import count_cores
-from raylm.utils.garbage import freeze_imports, pause_collection
+from raylm.utils.garbage import freeze_imports, skip_full_collections
 
 
 @contextmanager
@@ -44,5 +44,5 @@ def import_model_code(config: TrainConfig, *, owns_process: bool) -> None:
     processes, the garbage collector is told to skip them."""
     name = "peft" if config.method.adapter else "transformers.modeling_utils"
     freezing = freeze_imports(name, runs_user_code=bool(read_marked(config, Mark.CODE)))
-    with freezing if owns_process else pause_collection():
+    with freezing if owns_process else skip_full_collections():
         import_module(name)
