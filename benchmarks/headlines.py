@@ -32,6 +32,20 @@ HEADLINES = (
         other="LMFlow",
     ),
     Headline(
+        title="Start and end on Ray Train",
+        script="start_time",
+        quantity="seconds outside the steps",
+        better="lower",
+        other="TRL",
+    ),
+    Headline(
+        title="Host time",
+        script="host_time",
+        quantity="ms per step, LoRA",
+        better="lower",
+        other="PEFT",
+    ),
+    Headline(
         title="Training steps",
         script="training_steps",
         quantity="seconds, lora-alpaca",
