@@ -228,7 +228,10 @@ def check_train(case: Case, folder: Path) -> None:
         assert str(Path(case.data).parent).encode() not in path.read_bytes(), path
     (folder / "run.yaml").write_text(card.partition("```yaml\n")[2].partition("```")[0])
     settings = hide_folders(read_attempts(case.run)[-1].load_config().model_dump(mode="json"))
-    assert load_config(TrainConfig, folder / "run.yaml") == load_config(TrainConfig, settings)
+    used = load_config(TrainConfig, settings)
+    planned = ("strategy", "micro_batch_tokens", "gradient_checkpointing", "compile")  # left to the reader's machines
+    choices = {name: getattr(used.training, name) for name in planned} | {"num_workers": used.cluster.num_workers}
+    assert load_config(TrainConfig, folder / "run.yaml", choices) == used
 
 
 def check_resume(case: Case, folder: Path) -> None:
