@@ -27,13 +27,15 @@ parser.add_argument("--learning-rate", type=float, default=1e-4)
 parser.add_argument("--use-gpu", choices=["auto", "true", "false"], default="auto", help="auto: if a node has one")
 
 
-def train(config: dict[str, Any]) -> None:
+def train(config: dict[str, Any]) -> list[float]:
+    """Runs in each worker, and returns the mean loss of each epoch."""
     model = ray.train.torch.prepare_model(AutoModelForCausalLM.from_pretrained(config["model"], dtype=torch.float32))
     optimizer = torch.optim.AdamW(model.parameters(), config["learning_rate"])
     tokenizer = AutoTokenizer.from_pretrained(config["model"])
     tokenizer.pad_token = tokenizer.pad_token or tokenizer.eos_token
     collate = DataCollatorForSeq2Seq(tokenizer)
-    for epoch in range(config["num_epochs"]):
+    epoch_losses = []
+    for _ in range(config["num_epochs"]):
         losses = []
         for rows in ray.train.get_dataset_shard("train").iter_batches(batch_size=8, batch_format="pyarrow"):
             loss = model(**collate(rows.to_pylist()).to(ray.train.torch.get_device())).loss
@@ -41,7 +43,9 @@ def train(config: dict[str, Any]) -> None:
             optimizer.step()
             optimizer.zero_grad()
             losses.append(loss.item())
-        print(f"epoch {epoch + 1}: loss {sum(losses) / len(losses):.4f}")
+        epoch_losses.append(sum(losses) / len(losses))
+        ray.train.report({"loss": epoch_losses[-1]})
+    return epoch_losses
 
 
 def main(args: argparse.Namespace) -> None:
@@ -56,7 +60,8 @@ def main(args: argparse.Namespace) -> None:
         scaling_config=ray.train.ScalingConfig(num_workers=args.num_workers, use_gpu=use_gpu),
         run_config=ray.train.RunConfig(storage_path=storage_path),
     )
-    trainer.fit()
+    for epoch, loss in enumerate(trainer.fit().return_value, start=1):
+        print(f"epoch {epoch}: loss {loss:.4f}")
 
 
 if __name__ == "__main__":
