@@ -178,7 +178,7 @@ def test_a_faulty_fast_layer_stops_the_run_and_the_advice_works(
 
     def wrong(layer: FastLayer, states: torch.Tensor, **options: Any) -> Any:
         output = right(layer, states, **options)
-        if not layer._is_fast(states):
+        if not layer.is_fast(states):
             return output
         return (output[0], -output[1]) if isinstance(output, tuple) else scale_gradient(output, 3)
 
