@@ -207,8 +207,8 @@ def test_prompts_name_their_own_file(tiny_model_dir: Path, tmp_path: Path) -> No
 @pytest.mark.integration
 def test_data_and_cache_in_object_storage(bucket: Any, tiny_model_dir: Path, tmp_path: Path) -> None:
     """The cache is empty, filled, and damaged."""
-    for name in ("a.jsonl", "a.jsonl.gz", "a.parquet"):
-        put(bucket, f"in/{name}", FORMATS[name][0])
+    for number, name in enumerate(("a.jsonl", "a.jsonl.gz", "a.parquet")):
+        put(bucket, f"in/{number}{name}", FORMATS[name][0])
     dataset = open_windows(tiny_model_dir, tmp_path, "s3://data/in", cache="s3://data/cache")
     assert (fill_cache(dataset), fill_cache(dataset)) == (3, 0)
     for stored in bucket.objects.filter(Prefix="cache/"):
