@@ -77,7 +77,7 @@ def _train_from(segments: list[Segment], start: int) -> list[Segment]:
 
 
 def _encode_with_cuts(encoder: Encoder, joined: Sequence[tuple[EncodedSequence, Sequence[int]]]) -> None:
-    """Replaces each sequence's tokens with those of the texts between its cuts."""
+    """Replaces each sequence's tokens by encoding the texts between its cuts."""
     pieces = [_cut(sequence.segments, cuts) for sequence, cuts in joined]
     openings = encoder.encode([first for first, *_ in pieces])
     continuations = iter(encoder.encode_continuations([piece for _, *later in pieces for piece in later]))

@@ -1,6 +1,6 @@
 """Encodes rendered rows as token ids and loss masks, batching calls to the tokenizer.
 
-The ids are those of the complete text, as a server encodes a prompt. A completion can change how the end of its prompt
+The ids come from the complete text, as a server encodes a prompt. A completion can change how the end of its prompt
 is encoded, so such places are reported, for completions.py to repair.
 
 A token carries loss if it starts in a completion (an assistant turn) or its end token. For byte-level tokenizers,

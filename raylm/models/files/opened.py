@@ -268,7 +268,7 @@ def fetch_adapter(adapter: str) -> Path:
 
 @contextmanager
 def hold_models(models: Iterable[ModelFiles] = ()) -> Iterator[None]:
-    """Within the block, `open_model` returns these values, and those of `hold_model`, instead of new ones."""
+    """Within the block, `open_model` returns these values, and any from `hold_model`, instead of new ones."""
     token = _HELD.set({model.location: model for model in models})
     try:
         yield
