@@ -124,7 +124,8 @@ class _ConvertFactors(torch.autograd.Function):
 def _convert(tensors: Sequence[Tensor], scales: Sequence[float], dtype: torch.dtype) -> list[Tensor]:
     copies = [torch.empty_like(tensor, dtype=dtype) for tensor in tensors]
     torch._foreach_copy_(copies, list(tensors))
-    torch._foreach_mul_(copies, list(scales))
+    if scaled := [index for index, scale in enumerate(scales) if scale != 1]:
+        torch._foreach_mul_([copies[index] for index in scaled], [scales[index] for index in scaled])
     return copies
 
 
