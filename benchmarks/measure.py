@@ -53,7 +53,7 @@ CHART = ROOT / "docs/images/benchmarks.svg"
 DATA = os.environ.get("RAYLM_SHARED", "")
 RUNS = {
     "whole_command": "--data DATA/llamafactory-demo/alpaca_en_demo.json --rounds 3 --other-rounds 1",
-    "start_time": "--rounds 1",
+    "start_time": "--rounds 3",
     "host_time": "--rounds 3",
     "training_steps": "--data DATA --rounds 3",
     "alignment_vs_trl": "--objective dpo --rounds 3 --steps 2 --pairs 4 --keep-memory",

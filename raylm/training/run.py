@@ -34,7 +34,7 @@ from raylm.training.data.datasets import PreparedData, prepare_data
 from raylm.training.data.feeder import feed_workers
 from raylm.training.data.steps import note_small_dataset
 from raylm.training.launch import ray_train
-from raylm.training.launch.export_task import export_trained_model
+from raylm.training.launch.export_task import export_trained_model, keep_exporter_ready
 from raylm.training.launch.in_process import fits_in_process, train_in_process
 from raylm.training.launch.nodes import find_resources, make_worker_demand
 from raylm.training.launch.startup import start_ray_and_import
@@ -88,7 +88,7 @@ def run_training(loaded: LoadedConfig[TrainConfig], *, owns_process: bool = Fals
             job = link_parents(run.resolved, begin_attempt(run, data, choices, resources))  # the first change to a run
             if not job.start_from:
                 note_small_dataset(job.config, round(sum(data.table.count_examples()) * data.scale))
-            with keep_history_stored(run.dir):
+            with keep_history_stored(run.dir), keep_exporter_ready(job.config):
                 with send_metrics(job.config, run.dir.path) as set_status:
                     with _supervise(job, data, in_process=in_process) as (supervisor, interruption):
                         result = launch(run, job, choices, data, machines, supervisor, in_process=in_process)

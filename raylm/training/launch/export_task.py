@@ -1,6 +1,6 @@
 """Exports a checkpoint after the workers have released their GPUs, for runs, sweeps and `raylm export`.
 
-A local run exports in the driver. On a cluster, the driver may be on a head node with little memory, so a Ray task
+A local run exports in the driver. On a cluster, the driver may be on a head node with little memory, so a Ray actor
 without GPUs exports instead. It prefers rank 0's node, which already has the base model.
 """
 
@@ -8,15 +8,17 @@ import logging
 import socket
 import threading
 import traceback
-from collections.abc import Callable, Collection, Sequence
-from contextlib import ExitStack
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from contextvars import ContextVar
 from dataclasses import replace
 from functools import partial
+from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar
 
 from raylm.cluster.connection import WORKER_ENVIRONMENT, is_on_cluster
-from raylm.cluster.node_calls import get_results
+from raylm.cluster.node_calls import get_results, start_actor
 from raylm.cluster.placement import Demand, Node, Placement, can_grow, list_nodes
 from raylm.cluster.waiting import request_node
 from raylm.config.shared import ClusterConfig
@@ -40,8 +42,11 @@ from raylm.training.launch.nodes import count_cpus, wait_for_results
 from raylm.training.supervisor import RunSupervisor, open_supervisor
 from raylm.utils.cores import read_requested_threads
 from raylm.utils.formatting import quote_argument
+from raylm.utils.garbage import freeze_imports
 
 if TYPE_CHECKING:
+    from ray.actor import ActorHandle
+
     from raylm.exporting.checkpoint import ExportResult
 
 logger = logging.getLogger(__name__)
@@ -51,6 +56,24 @@ T = TypeVar("T")
 _CARD_FILES = (METRICS_FILE, EVENTS_FILE)
 _LOCAL_EXPORT = threading.Lock()
 """transformers patches global state while it loads a model, and runs in several threads can end together."""
+_WAITING: ContextVar["tuple[str, ActorHandle] | None"] = ContextVar("exporter", default=None)
+"""The exporter that was started early, with its node."""
+
+
+@contextmanager
+def keep_exporter_ready(config: TrainConfig) -> Iterator[None]:
+    """Starts the export's process now, so that it imports PyTorch while the workers do.
+
+    It only does so if the cluster has one worker node. With more, it might keep an unused node from scaling down.
+    """
+    if config.export.enabled and is_on_cluster():
+        nodes = _select_workers(list_nodes(), config.cluster.placement)
+        if len(nodes) == 1:
+            _WAITING.set((nodes[0].id, _start_exporter(nodes[0].id)))
+    try:
+        yield
+    finally:
+        _WAITING.set(None)  # an actor ends with its last handle
 
 
 def export_trained_model(job: WorkerJob, result: WorkerResult) -> "ExportResult | None":
@@ -80,7 +103,7 @@ def run_export(
     node_id: str | None = None,
     stays_here: bool = False,
 ) -> "ExportResult":
-    """Exports a checkpoint in this process, or in a Ray task on a cluster. Both raise the same errors.
+    """Exports a checkpoint in this process, or in a Ray actor on a cluster. Both raise the same errors.
 
     Args:
         output: See `export_checkpoint`.
@@ -95,7 +118,7 @@ def run_export(
         command += f" --output {quote_argument(to_location(output))}"
     remedy = f"The checkpoint is complete. Once the cluster has a node with more memory, run `{command}`."
     with open_supervisor(RunSupervisor, run, is_actor=True) as supervisor, open_channel(supervisor) as channel:
-        export = partial(_export_in_task, config, list_held_models(), run, checkpoint, output, supervisor)
+        export = partial(_export_in_actor, config, list_held_models(), run, checkpoint, output, supervisor)
         exported = call_on_worker(export, config.cluster, channel.send, remedy, node_id)
     wait_for_output(output or run.store / run.export.name)
     return exported
@@ -136,10 +159,10 @@ def choose_export_node(
 def call_on_worker(
     work: Callable[[], T], cluster: ClusterConfig, send: Send, remedy: str, node_id: str | None = None
 ) -> T:
-    """Calls a function in a task, and repeats it up to `cluster.max_failures` times if its process or node is lost.
+    """Calls a function in an actor, and repeats it up to `cluster.max_failures` times if its process or node is lost.
 
-    Ray's own retries would repeat a task that runs out of memory forever, and its soft node affinity would fall back to
-    the head node. The task reserves no CPU, because a queued job may take them all as soon as the workers end.
+    Ray's own retries would repeat a call that runs out of memory forever, and its soft node affinity would fall back to
+    the head node. The actor reserves no CPU, because a queued job may take them all as soon as the workers end.
 
     Args:
         send: Gets a warning for each restart.
@@ -148,10 +171,7 @@ def call_on_worker(
     """
     import ray
     from ray import exceptions
-    from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-    environment = {"env_vars": {**WORKER_ENVIRONMENT, "CUDA_VISIBLE_DEVICES": ""}}
-    remote = ray.remote(num_cpus=0, max_retries=0, max_calls=1, runtime_env=environment)(_call_in_task)
     threads = read_requested_threads()
     lost: list[str] = []
     while True:
@@ -159,12 +179,11 @@ def call_on_worker(
         node = choose_export_node(list_nodes(), cluster.placement, node_id, lost)
         hostnames = {entry["NodeID"]: entry["NodeManagerHostname"] for entry in ray.nodes()}
         logger.info("exporting on %s", hostnames[node])
-        on_node = NodeAffinitySchedulingStrategy(node, soft=False)
-        task = remote.options(scheduling_strategy=on_node).remote(work, threads)
+        exporter = _take_exporter(node)
         try:
-            result: T = get_results([task])[0]
+            result: T = get_results([exporter.call.remote(work, threads)])[0]
             return result
-        except (exceptions.WorkerCrashedError, exceptions.NodeDiedError, exceptions.TaskUnschedulableError) as error:
+        except (exceptions.RayActorError, exceptions.ActorUnschedulableError) as error:
             lost.append(node)
             if len(lost) > cluster.max_failures:
                 problem = f"was lost more often than cluster.max_failures allows: {describe_lost_worker(error)}."
@@ -172,30 +191,51 @@ def call_on_worker(
             send(Message(warning=f"The export was lost and is restarting: {describe_lost_worker(error)}"))
         except exceptions.OutOfMemoryError as error:
             raise HostMemoryError("the export", f"was killed: {describe_lost_worker(error)}.", remedy) from None
-        except (KeyboardInterrupt, SystemExit):
-            # The task must not keep writing into an unlocked run directory. This isn't in `finally`, because Ray can
-            # abort this process if a task is canceled just as it completes.
-            ray.cancel(task, force=True)
-            raise
+        finally:
+            ray.kill(exporter)  # after Ctrl-C, it must not keep writing into an unlocked run directory
 
 
 def _select_workers(nodes: Sequence[Node], placement: Placement) -> list[Node]:
     return [node for node in placement.select(nodes) if node.resources.get("CPU")]
 
 
-def _call_in_task(work: Callable[[], T], threads: int | None) -> T:
-    import torch
+def _take_exporter(node: str) -> "ActorHandle":
+    """Returns the waiting exporter if it's on this node and has survived the run, or else a new one."""
+    import ray
 
-    torch.set_num_threads(threads or count_cpus())  # Ray's default is one thread
-    try:
-        return work()
-    except Exception as error:
-        if not isinstance(error, RaylmError):  # the driver does not get the traceback
-            error.add_note(f"Raised by the export on {socket.gethostname()}:\n{traceback.format_exc()}")
-        raise
+    if waiting := _WAITING.get():
+        _WAITING.set(None)
+        with suppress(ray.exceptions.RayError):
+            if waiting[0] == node and ray.get(waiting[1].__ray_ready__.remote()):
+                return waiting[1]
+    return _start_exporter(node)
 
 
-def _export_in_task(
+def _start_exporter(node: str) -> "ActorHandle":
+    return start_actor(node, Exporter, runtime_env={"env_vars": {**WORKER_ENVIRONMENT, "CUDA_VISIBLE_DEVICES": ""}})
+
+
+class Exporter:
+    """The actor that runs one export or conversion."""
+
+    def __init__(self) -> None:
+        with freeze_imports("torch"):
+            import_module("raylm.exporting.checkpoint")
+            import_module("peft")
+
+    def call(self, work: Callable[[], T], threads: int | None) -> T:
+        import torch
+
+        torch.set_num_threads(threads or count_cpus())  # Ray's default is one thread
+        try:
+            return work()
+        except Exception as error:
+            if not isinstance(error, RaylmError):  # the driver does not get the traceback
+                error.add_note(f"Raised by the export on {socket.gethostname()}:\n{traceback.format_exc()}")
+            raise
+
+
+def _export_in_actor(
     config: TrainConfig,
     models: Sequence[ModelFiles],
     run: RunDir,
@@ -203,7 +243,7 @@ def _export_in_task(
     output: AnyPath | None,
     supervisor: Supervisor,
 ) -> "ExportResult":
-    """Exports inside the Ray task. A run in object storage gets a temporary copy of what its model card needs."""
+    """Exports inside the Ray actor. A run in object storage gets a temporary copy of what its model card needs."""
     if output:
         check_uploads(output)  # this node has its own credentials
     with hold_models(models), ExitStack() as stack, open_channel(supervisor) as channel:

@@ -1,7 +1,6 @@
 """The export after the workers have ended: where it runs, which checkpoint it reads, and how it fails."""
 
 import logging
-import os
 import shutil
 import signal
 import threading
@@ -138,6 +137,7 @@ def test_a_task_exports_after_the_workers_have_released_their_resources(
 ) -> None:
     """The local Ray stands in for a cluster. A worker's CPUs are in the same placement group as its GPU."""
     run = RunDir(tmp_path / "run")
+    waiting: list[psutil.Process] = []
 
     def check_release(config: TrainConfig, *arguments: Any, **options: Any) -> Any:
         def is_released() -> bool:
@@ -146,6 +146,8 @@ def test_a_task_exports_after_the_workers_have_released_their_resources(
 
         wait_until(is_released, "the workers have ended", timeout_s=20)
         assert not run.export.exists()
+        wait_until(lambda: find_processes("ray::Exporter"), "the export's process has started")
+        waiting.extend(find_processes("ray::Exporter"))
         assert options["node_id"] == ray_cluster.get_runtime_context().get_node_id()
         return run_export(config, *arguments, **options)
 
@@ -157,7 +159,8 @@ def test_a_task_exports_after_the_workers_have_released_their_resources(
     assert (result.export_dir, result.exported_step) == (str(run.export), 1)
     assert_has_weights(run.export, find_checkpoint(run.checkpoints, 1))
     [event] = [event for event in read_events(run.path) if "of the fine-tuning update" in str(event)]
-    assert not event["process"].endswith(f":{os.getpid()}"), "it came from another process"
+    assert event["process"].endswith(f":{waiting[0].pid}"), "it came from the process that was waiting"
+    wait_until(lambda: not find_processes("ray::Exporter"), "it has ended")
 
 
 @pytest.mark.slow
@@ -167,14 +170,18 @@ def test_a_lost_task_is_repeated_and_raises_its_own_error(job: WorkerJob, monkey
     damage_digest(checkpoint)
     monkeypatch.setattr(export_task, "is_on_cluster", lambda: True)
 
-    def kill_task() -> None:
-        wait_until(lambda: find_processes("ray::_call_in_task"), "the task runs")[0].kill()
+    def kill_exporter() -> None:
+        [process] = wait_until(lambda: find_processes("ray::Exporter"), "the export's process has started")
+        process.kill()
+        wait_until(lambda: process not in find_processes("ray::Exporter"), "it has ended")
 
-    threading.Thread(target=kill_task, daemon=True).start()
-    with pytest.raises(CheckpointError, match="checksum doesn't match") as caught:
-        run_export(job.config, job.run_dir, checkpoint)
+    with export_task.keep_exporter_ready(job.config):
+        kill_exporter()  # while it only waits, which is no failure
+        threading.Thread(target=kill_exporter, daemon=True).start()
+        with pytest.raises(CheckpointError, match="checksum doesn't match") as caught:
+            run_export(job.config, job.run_dir, checkpoint)
     assert type(caught.value) is CheckpointError
-    assert "The export was lost and is restarting" in read_events(job.run_dir.path)[-1]["warning"]
+    assert str(read_events(job.run_dir.path)).count("The export was lost and is restarting") == 1
 
 
 def make_lora_job(tmp_path: Path) -> WorkerJob:
