@@ -1,7 +1,7 @@
 """Starts Ray Train's controller early, so that it imports PyTorch while the driver does, and not afterward."""
 
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from importlib import import_module
 from typing import TYPE_CHECKING
@@ -30,9 +30,14 @@ def keep_controller_ready() -> Iterator[None]:
 
 def take_controller() -> "ActorHandle":
     """Returns the waiting controller, or a new one. It serves one attempt, and ends when its handle is dropped."""
-    controller = _WAITING.get() or _start_controller()
-    _WAITING.set(None)
-    return controller
+    import ray
+
+    if waiting := _WAITING.get():
+        _WAITING.set(None)
+        with suppress(ray.exceptions.RayError):  # Ray may have killed it to free memory while the data was prepared
+            ray.get(waiting.__ray_ready__.remote())
+            return waiting
+    return _start_controller()
 
 
 def _start_controller() -> "ActorHandle":

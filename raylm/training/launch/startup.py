@@ -1,5 +1,6 @@
 """Shortens the wait for the first step, which is mostly spent importing packages and starting Ray."""
 
+import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
@@ -13,6 +14,9 @@ from raylm.config.train import TrainConfig
 from raylm.training.launch.controller import keep_controller_ready
 from raylm.utils.cores import count_cores
 from raylm.utils.garbage import freeze_imports, skip_full_collections
+
+_IMPORTING = threading.Lock()
+"""The garbage collector's thresholds are global. Overlapping imports would leave full collections off for good."""
 
 
 @contextmanager
@@ -44,5 +48,5 @@ def import_model_code(config: TrainConfig, *, owns_process: bool) -> None:
     processes, the garbage collector is told to skip them."""
     name = "peft" if config.method.adapter else "transformers.modeling_utils"
     freezing = freeze_imports(name, runs_user_code=bool(read_marked(config, Mark.CODE)))
-    with freezing if owns_process else skip_full_collections():
+    with _IMPORTING, freezing if owns_process else skip_full_collections():
         import_module(name)
