@@ -352,7 +352,9 @@ def use_controller(trainer: "TorchTrainer", take_controller: Callable[[], "Actor
         controller = take_controller()  # it ends with its last handle, so the trainer must not keep one
         ray.get(controller.begin.remote(**arguments))
         ray.get(controller.run.remote())
-        return ray.get(controller.get_result.remote())
+        result = ray.get(controller.get_result.remote())
+        ray.kill(controller)  # its graceful exit can hang, and then it outlives a local Ray
+        return result
 
     vars(trainer)["_initialize_and_run_controller"] = run_controller
 
