@@ -10,10 +10,14 @@ from contextlib import contextmanager, nullcontext
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any
 
+import pyarrow as pa
+
 from raylm.data.detection.resolve import SourceFile
+from raylm.data.files.columns import choose_schema, convert_part
 from raylm.data.files.readers import read_rows
 from raylm.errors import DataError
 from raylm.inference import excel
+from raylm.inference.tables import JoinedRows, Table
 from raylm.storage.filesystem import BUFFER_BYTES, format_path, get_scheme
 from raylm.storage.locations import parse_location
 from raylm.storage.paths import AnyPath, move_file, parse_path, to_location
@@ -21,10 +25,10 @@ from raylm.storage.remote_path import RemotePath
 from raylm.storage.urls import hide_secrets, to_local_path
 
 if TYPE_CHECKING:
-    import pyarrow as pa
     import ray.data
 
 _TABLE_SUFFIXES = (".parquet", ".xlsx")
+_ROW_GROUP_BYTES = 8 * 2**20
 
 
 def locate_output(output: str) -> AnyPath:
@@ -86,13 +90,26 @@ def write_output(path: Path, rows: Iterable[dict[str, Any]]) -> None:
             file.write(f"{json.dumps(row, ensure_ascii=False)}\n".encode(errors="replace"))
 
 
-def write_table(path: Path, table: "pa.Table") -> None:
+def write_table(path: Path, rows: JoinedRows) -> None:
     """Writes a Parquet file or a workbook. Raises DataError if the disk is full."""
+    write = excel.write_workbook if path.suffix == ".xlsx" else _write_parquet
+    with _open_atomically(path) as file, tempfile.TemporaryFile(dir=path.parent) as scratch:
+        write(Table(rows, scratch), file)
+
+
+def _write_parquet(table: Table, file: IO[bytes]) -> None:
     import pyarrow.parquet as pq
 
-    write = excel.write_workbook if path.suffix == ".xlsx" else pq.write_table
-    with _open_atomically(path) as file:
-        write(table, file)
+    schema = choose_schema(table.names, table)
+    parts = (convert_part(part, schema) for part in table)
+    with pq.ParquetWriter(file, schema) as writer:
+        for first in parts:
+            group = [first]
+            num_bytes = first.nbytes
+            while num_bytes < _ROW_GROUP_BYTES and (part := next(parts, None)):
+                group.append(part)
+                num_bytes += part.nbytes
+            writer.write_table(pa.concat_tables(group))
 
 
 @contextmanager

@@ -3,6 +3,7 @@
 import datetime
 import json
 from collections.abc import Iterator
+from decimal import Decimal
 from pathlib import Path
 from typing import Any
 
@@ -16,11 +17,16 @@ from python_calamine import load_workbook
 import raylm
 from raylm.cli import main
 from raylm.data.problems import RowProblem
+from raylm.data.row_json import SpelledFloat
 from raylm.errors import DataError, RunDirError
+from raylm.inference.output import write_table
 from raylm.inference.score_stage import _parse_generated_row
 from tests.data.support import write_rows
 from tests.inference.backends.scripted_server import Reply, answer, serve_script
+from tests.support.workbooks import build_workbook
 
+DAY = datetime.date(2026, 1, 2)
+NOON = datetime.datetime(2026, 1, 2, 12)
 RESULTS = ["completion", "finish_reason", "completion_tokens"]
 MAPPED = {"columns": {"prompt": "mr"}}
 
@@ -149,3 +155,93 @@ def test_too_many_rows_for_excel_are_refused_at_once(model: str, monkeypatch: py
     monkeypatch.setattr("raylm.inference.excel.MAX_ROWS", 2)
     with pytest.raises(DataError, match=r"can hold only 2 rows. Use \.parquet"):
         raylm.generate(model, data=build_frame(), output="out.xlsx", **MAPPED)
+
+
+def test_a_workbook_keeps_its_values_and_their_formats(model: str) -> None:
+    cells = [
+        (1024.567, "$#,##0.00"),
+        (0.12345, "0.0%"),
+        (2125550123, "(000) 000-0000"),
+        (datetime.timedelta(hours=30), "[h]:mm"),
+        (datetime.datetime(2026, 1, 2), "d mmm yyyy"),
+        (datetime.time(9, 30), "h:mm"),
+        ("#N/A", "General"),
+    ]
+    rows = [["Contacts"], ["prompt", *"abcdefg"], ["hidden", *range(7)], [], ["x", *cells], ["y", *cells]]
+    Path("in.xlsx").write_bytes(build_workbook({"Sheet": rows}, hidden_rows=[3]))
+    result = raylm.generate(model, data={"path": "in.xlsx", "hidden_rows": "skip"}, output="out.xlsx")
+    written = openpyxl.load_workbook("out.xlsx").active[2][1:8]
+    assert [(cell.value, cell.number_format) for cell in written] == cells
+    assert written[-1].data_type == "e"
+    assert result.dataframe.iloc[1, :5].tolist() == ["y", *(value for value, _ in cells[:4])]
+
+
+@pytest.mark.parametrize(
+    ("name", "text", "expected"),
+    [
+        (
+            "in.csv",
+            "id,prompt,tag\n1,a,NULL\n2,Hello, world,x\n3,c\n4\n",
+            {"id": list("1234"), "tag": ["NULL", " world", None, None], "Unnamed: 3": [None, "x", None, None]},
+        ),
+        (
+            "in.jsonl",
+            '{"id": 1, "prompt": "a"}\n{"id": 2, "prompt": NaN}\n{"id": 3, "id": 4, "prompt": "c"}\n',
+            {"id": [1, 2, 3], "id_": [None, None, 4], "prompt": ["a", "NaN", "c"]},
+        ),
+    ],
+)
+def test_failed_rows_keep_their_values(model: str, name: str, text: str, expected: dict[str, list[object]]) -> None:
+    Path(name).write_text(text)
+    assert raylm.generate(model, data=name, output="out.parquet").failed == {"malformed": 2}
+    assert pq.read_table("out.parquet", columns=list(expected)).to_pydict() == expected
+
+
+@pytest.mark.parametrize(
+    ("cells", "expected"),
+    [
+        ([1, None, 2.5], [1.0, None, 2.5]),
+        ([2**60 + 1, 0.1], [Decimal(2**60 + 1), Decimal("0.1")]),
+        ([2**70, 1], [Decimal(2**70), Decimal(1)]),
+        ([1.5, True], ["1.5", "true"]),
+        ([SpelledFloat("1e400"), SpelledFloat("3.10")], ["1e400", "3.10"]),
+        ([DAY, NOON], [NOON.replace(hour=0), NOON]),
+        ([NOON, 5], ["2026-01-02 12:00:00", "5"]),
+        ([{"a": []}, {"a": [1], "b": "x"}], [{"a": [], "b": None}, {"a": [1], "b": "x"}]),
+        ([[SpelledFloat("1234567890123456.78")], [1]], ["[1234567890123456.78]", "[1]"]),
+        ([{}, None], ["{}", None]),
+        ([["\ud800"]], ['["\\ud800"]']),
+        ([pa.array([1], pa.int8()), None, pa.array([2**40]), 3], [1, None, 2**40, 3]),
+        ([pa.array([b"\xff"]).view(pa.string()), 1], [None, 1]),
+        ([pa.array([{}])], ["{}"]),
+        ([None, pa.array(["a"]).dictionary_encode(), pa.array(["b"]).dictionary_encode()], [None, "a", "b"]),
+    ],
+)
+@pytest.mark.parametrize("part_rows", [1, 256])
+def test_a_columns_type_fits_all_of_its_rows(
+    cells: list[object], expected: list[object], part_rows: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raylm.inference.tables._PART_ROWS", part_rows)
+    write_table(tmp_path / "out.parquet", (({"a": cell}, {"score": 1}) for cell in cells))
+    written = pq.read_table(tmp_path / "out.parquet")["a"].to_pylist()
+    assert [(value, type(value)) for value in written] == [(value, type(value)) for value in expected]
+
+
+def test_parquet_is_written_in_row_groups_and_a_late_result_renames_a_column(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raylm.inference.output._ROW_GROUP_BYTES", 8000)
+    rows = (({"error": number}, {"score": 1} if number < 999 else {"error": "e"}) for number in range(1000))
+    write_table(tmp_path / "out.parquet", rows)
+    file = pq.ParquetFile(tmp_path / "out.parquet")
+    assert (file.schema.names, file.num_row_groups) == (["input_error", "score", "error"], 2)
+    assert file.read()["input_error"].to_pylist() == list(range(1000))
+
+
+def test_max_rows_leaves_the_rest_of_a_parquet_file_unread(model: str) -> None:
+    pq.write_table(pa.table({"prompt": list(map(str, range(40_000)))}), "in.parquet", row_group_size=20_000)
+    with Path("in.parquet").open("r+b") as file:
+        file.seek(pq.read_metadata("in.parquet").row_group(1).column(0).data_page_offset)
+        file.write(b"\xff" * 100)
+    raylm.generate(model, data="in.parquet", output="out.parquet", max_rows=2)
+    assert pq.read_table("out.parquet")["prompt"].to_pylist() == ["0", "1"]

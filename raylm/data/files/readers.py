@@ -39,6 +39,7 @@ if TYPE_CHECKING:
 TEXT_SUFFIXES = (".txt", ".md")
 WORKBOOK_SUFFIXES = (".xlsx", ".xlsm", ".xls")
 SHEET_SUFFIXES = (".csv", ".tsv", *WORKBOOK_SUFFIXES)
+TABLE_SUFFIXES = (".parquet", ".arrow")
 RENAME_FILE = "If it holds a table or JSON, rename it to end with .csv, .tsv, .json or .jsonl."
 MAX_ROW_BYTES = 64 * 2**20
 PARQUET_OPTIONS = {"buffer_size": 2**20, "pre_buffer": False}
@@ -108,17 +109,20 @@ class ReadOptions:
     python_literals: str | None = None
 
 
+Readers = Mapping[str, Callable[[str, ReadOptions], Iterator[RawRow]]]
+
+
 def find_readable_files(path: str, setting: str, *, revision: str | None = None) -> Listing:
     """Returns the files at a path that have a reader. See `expand_path` for its arguments and errors."""
     return expand_path(path, tuple(READERS), setting, revision=revision)
 
 
-def read_rows(path: str, options: ReadOptions | None = None) -> Iterator[RawRow]:
+def read_rows(path: str, options: ReadOptions | None = None, readers: Readers | None = None) -> Iterator[RawRow]:
     """Yields the rows of a dataset file in order, including those with problems."""
     options = options or ReadOptions()
     try:
         with as_os_error():
-            reader = READERS.get(get_suffix(path))
+            reader = (readers or READERS).get(get_suffix(path))
             if reader is None:
                 raise RowProblem(
                     f"has no known file extension ({', '.join(READERS)}).", f"{RENAME_FILE} Otherwise, convert it."
@@ -281,18 +285,21 @@ def _split_list(document: str, keys: tuple[str, ...], first_line: int) -> Iterat
         yield lines_before + line, row
 
 
-def _read_spreadsheet(path: str, options: ReadOptions) -> Iterator[RawRow]:
+def open_sheet(path: str, options: ReadOptions) -> tuple[TextIO, str, bytes]:
+    """Returns a sheet as CSV text, its possible separators, and the file's content if it's a workbook."""
     csv.field_size_limit(MAX_ROW_BYTES)
     if get_suffix(path) in WORKBOOK_SUFFIXES:
         with open_bytes(path) as packed:
             content = packed.read(MAX_UNPACKED_BYTES + 1)
-        text: TextIO = export_sheet(content, options.sheet, plain=options.plain, hidden_rows=options.hidden_rows)
-        separators = ","
-    else:
-        stream, encoding, start = _open_text(path, options)
-        is_misnamed = "\t" not in start and re.match(r"[^\r\n]*[,;]", start)
-        separators = "\t" if get_suffix(path) == ".tsv" and not is_misnamed else ",;\t|"
-        text = decode_stream(stream, encoding, newline="")
+        return export_sheet(content, options.sheet, plain=options.plain, hidden_rows=options.hidden_rows), ",", content
+    stream, encoding, start = _open_text(path, options)
+    is_misnamed = "\t" not in start and re.match(r"[^\r\n]*[,;]", start)
+    separators = "\t" if get_suffix(path) == ".tsv" and not is_misnamed else ",;\t|"
+    return decode_stream(stream, encoding, newline=""), separators, b""
+
+
+def _read_spreadsheet(path: str, options: ReadOptions) -> Iterator[RawRow]:
+    text, separators, _ = open_sheet(path, options)
     with text:
         rows = read_sheet(text, separators, null_cells=options.null_cells, python_literals=options.python_literals)
         for index, (number, row) in enumerate(rows):
@@ -329,31 +336,28 @@ def _read_text(path: str, options: ReadOptions) -> Iterator[RawRow]:
                 yield RawRow(index, line, json.dumps({**values, **shared}, ensure_ascii=False), format="text")
 
 
-def _read_parquet(path: str, options: ReadOptions) -> Iterator[RawRow]:
+def _read_table(path: str, options: ReadOptions) -> Iterator[RawRow]:
+    return read_record_batches(read_batches(path), plain=options.plain)
+
+
+def read_batches(path: str) -> Iterator["pa.RecordBatch"]:
+    """Yields the batches of a Parquet file, or of one in Arrow's streaming format (which `datasets` writes) or its
+    random-access format."""
+    import pyarrow as pa
     import pyarrow.parquet as pq
 
     with parse_location(path).open_random_access() as stream:
         reject_lfs_pointer(stream)
-        file = pq.ParquetFile(stream, **PARQUET_OPTIONS)
-        yield from read_record_batches(
-            file.iter_batches(batch_size=_PARQUET_ROWS, use_threads=False), plain=options.plain
-        )
-
-
-def _read_arrow(path: str, options: ReadOptions) -> Iterator[RawRow]:
-    """Yields the rows of a file in Arrow's streaming format, which `datasets` writes, or in its random-access
-    format."""
-    import pyarrow as pa
-
-    with parse_location(path).open_random_access() as stream:
-        reject_lfs_pointer(stream)
+        if get_suffix(path) == ".parquet":
+            yield from pq.ParquetFile(stream, **PARQUET_OPTIONS).iter_batches(_PARQUET_ROWS, use_threads=False)
+            return
         try:
             batches = iter(pa.ipc.open_stream(stream))
         except pa.ArrowInvalid:
             stream.seek(0)
             file = pa.ipc.open_file(stream)
             batches = map(file.get_batch, range(file.num_record_batches))
-        yield from read_record_batches(batches, plain=options.plain)
+        yield from batches
 
 
 def reject_lfs_pointer(stream: BinaryIO) -> None:
@@ -406,8 +410,7 @@ READERS: dict[str, Callable[[str, ReadOptions], Iterator[RawRow]]] = {
     ".json": _read_json,
     ".jsonl": _read_lines,
     ".ndjson": _read_lines,
-    ".parquet": _read_parquet,
-    ".arrow": _read_arrow,
+    **dict.fromkeys(TABLE_SUFFIXES, _read_table),
     **dict.fromkeys(SHEET_SUFFIXES, _read_spreadsheet),
     **dict.fromkeys(TEXT_SUFFIXES, _read_text),
 }

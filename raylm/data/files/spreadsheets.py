@@ -28,6 +28,8 @@ _NAME = re.compile(r"[^\W\d]\w*( \w+){0,2}")
 _DATE = re.compile(r"\d{1,4}([-./])\d\d?\1\d{2,4}([ T][\d:]+)?")
 
 _NumberedRow = tuple[int, dict[str, str] | RowProblem]
+_SplitRow = tuple[int, list[str], list[str]]
+"""A row's number, the header that applies to it, and its cells."""
 
 
 def read_sheet(
@@ -42,6 +44,15 @@ def read_sheet(
         RowProblem: Two columns have the same name.
         TextError: The file can't be parsed.
     """
+    rows, quotes_text = split_sheet(text, separators)
+    first_rows, remaining = _look_ahead((number, _name_row(cells, header)) for number, header, cells in rows)
+    reader = CellReader.fit(first_rows, null_cells=null_cells, python_literals=python_literals, quotes_text=quotes_text)
+    for number, row in remaining:
+        yield number, reader.read(row) if isinstance(row, dict) else row
+
+
+def split_sheet(text: TextIO, separators: str) -> tuple[Iterator[_SplitRow], bool]:
+    """Returns the rows of `read_sheet` as they were written, and whether the file has quotes around all text."""
     lines = read_lines(text)
     first_lines = _read_first_lines(lines)
     if "|" not in "".join(first_lines[:1]):  # cells often have it, as in <|im_start|>
@@ -55,11 +66,7 @@ def read_sheet(
     _, header = next(islice(rows, num_titles, None), (0, []))
     _check_header(header)
     header = _pad_header(header, sample[num_titles + 1 :])
-    first_rows, remaining = _look_ahead(_name_rows(rows, header))
-    quotes_text = _quotes_text(start, sample[num_titles : num_titles + _QUOTED_ROWS])
-    reader = CellReader.fit(first_rows, null_cells=null_cells, python_literals=python_literals, quotes_text=quotes_text)
-    for number, row in remaining:
-        yield number, reader.read(row) if isinstance(row, dict) else row
+    return _follow_headers(rows, header), _quotes_text(start, sample[num_titles : num_titles + _QUOTED_ROWS])
 
 
 def looks_like_table(lines: Sequence[str]) -> bool:
@@ -112,16 +119,20 @@ def _look_ahead(rows: Iterator[_NumberedRow]) -> tuple[list[dict[str, str]], Ite
     return [row for _, row in seen if isinstance(row, dict)], replay()
 
 
-def _name_rows(rows: Iterator[tuple[int, list[str]]], header: list[str]) -> Iterator[_NumberedRow]:
+def _follow_headers(rows: Iterator[tuple[int, list[str]]], header: list[str]) -> Iterator[_SplitRow]:
     names = sorted(filter(None, header))
     for number, cells in rows:
         if sorted(filter(None, cells)) == names:  # the header of an appended file, maybe in another order
             header = cells + header[len(cells) :]
-        elif 1 < len(cells) < len(header):  # some programs leave out empty cells at the end
-            absent = f"{PROBLEM_MARK}has {len(cells)} values for {len(header)} columns."
-            yield number, _name_cells(cells + [absent if name.strip() else "" for name in header[len(cells) :]], header)
         else:
-            yield number, _name_cells(cells, header)
+            yield number, header, cells
+
+
+def _name_row(cells: list[str], header: list[str]) -> dict[str, str] | RowProblem:
+    if 1 < len(cells) < len(header):  # some programs leave out empty cells at the end
+        absent = f"{PROBLEM_MARK}has {len(cells)} values for {len(header)} columns."
+        cells = cells + [absent if name.strip() else "" for name in header[len(cells) :]]
+    return _name_cells(cells, header)
 
 
 def _parse_sample(lines: Sequence[str], separator: str) -> list[list[str]]:

@@ -10,7 +10,7 @@ import csv
 import io
 import sys
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from raylm.data.files.number_formats import format_plain, format_shown
 from raylm.data.files.sheet_details import (
@@ -35,8 +35,17 @@ _CHOOSE_HIDDEN_ROWS = (
 )
 _Rows = dict[int, list[Any]]
 """The cells of each row that has any, in order, by its index."""
+MAX_EXACT_INTEGER = 10**15
+"""Excel shows 15 digits."""
 _TRIAL_BYTES = 2**30
 _SAVE_AGAIN = "Save it as .xlsx, without a password."
+
+
+class SheetCell(NamedTuple):
+    """A workbook's value that isn't text. An error's value is its name, such as `#N/A`."""
+
+    value: object
+    number_format: str | None = None
 
 
 def export_sheet(
@@ -51,6 +60,25 @@ def export_sheet(
         RowProblem: The workbook can't be read or is too large, or it isn't clear which sheet or rows are meant.
     """
     return io.StringIO(_convert_sheet(content, name, plain, hidden_rows), newline="")
+
+
+def read_sheet_cells(content: bytes, name: str | None) -> _Rows:
+    """Returns the stored values behind the text of `export_sheet`: each is None, text or a SheetCell."""
+    from python_calamine import CellError
+
+    (sheet, details), *_ = _open_sheets(content, name)
+    rows = _read_values(sheet, details, plain=False)
+    for row, cells in rows.items():
+        for column, value in enumerate(cells):
+            code = (details.formats or {}).get((row, column))
+            if isinstance(value, CellError):
+                cells[column] = SheetCell(value.value, code)
+            elif isinstance(value, float) and value.is_integer() and abs(value) < MAX_EXACT_INTEGER:
+                cells[column] = SheetCell(int(value), code)
+            elif not isinstance(value, str | None):
+                cells[column] = SheetCell(value, code)
+    _fill_merged_cells(rows, sheet)
+    return rows
 
 
 def list_sheets(content: bytes) -> list[str]:
