@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     import ray.data
 
 _TABLE_SUFFIXES = (".parquet", ".xlsx")
-_ROW_GROUP_BYTES = 8 * 2**20
+_ROW_GROUP_BYTES = 4 * 2**20
 
 
 def locate_output(output: str) -> AnyPath:

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from decimal import Decimal
 from functools import partial
-from typing import Any
+from typing import Any, TypeAlias
 
 import pyarrow as pa
 
@@ -21,7 +21,7 @@ from raylm.data.files.workbooks import SheetCell
 from raylm.data.problems import as_utf8
 from raylm.data.row_json import SpelledFloat, dump_json
 
-Column = pa.Array | list[Any]
+Column: TypeAlias = pa.Array | list[Any]
 _MAX_DECIMAL_DIGITS = 38
 _JSON_NUMBERS = {int, float, SpelledFloat}
 _TYPES = {
