@@ -41,7 +41,7 @@ from raylm.data.formats.renaming import (
     rename_columns,
 )
 from raylm.data.native_prompts import is_native_prompt
-from raylm.data.problems import LayoutProblem, RowProblem
+from raylm.data.problems import DropReason, LayoutProblem, RowProblem, UnusedRow
 from raylm.data.row_json import UnusableText
 from raylm.data.schema import Message, Tool, format_as_text, starts_with_markup
 from raylm.data.templates.resolve import AUTO, PLAIN
@@ -238,7 +238,7 @@ class PromptParser:
         """Returns the columns that became neither the prompt nor its answer, and those whose name `columns` took over.
 
         Args:
-            original: The row as it is in the file.
+            original: The row as it is in the file. The values come from here, unless `columns` has made them.
             loaded: The same row from `load`.
         """
         aliases = self.file.aliases if self.file else {}
@@ -246,7 +246,8 @@ class PromptParser:
         kept = [name for name in loaded if name in prompt.ignored_columns or aliases.get(name, name) not in written]
         touched = (original.keys() & self.columns.keys()) | get_mapped_columns(self.columns, original)
         partly_used = (touched & original.keys()) - get_mapped_names(self.columns)  # replaced, or read by a path
-        return {name: loaded[name] for name in kept} | {name: original[name] for name in sorted(partly_used)}
+        values = {name: loaded[name] if name in self.columns else original.get(name, loaded[name]) for name in kept}
+        return values | {name: original[name] for name in sorted(partly_used)}
 
     def _resolve_format(self, declared_format: str) -> str:
         return choose_prompt_format(self.format, declared_format, self.columns)
@@ -273,6 +274,13 @@ def check_prompt_columns(files: Sequence[SourceFile], role_map: Mapping[str, str
 
     hint = "If only a reward function needs a column, name it as an argument." if use.has_kwargs else ""
     check_parsed_columns(files, parse, PROMPTS, use.may_omit, hint)
+
+
+def reject_empty_prompt(messages: Sequence[Message]) -> None:
+    """Raises UnusedRow if the user's last turn has neither text nor an image."""
+    asked = next((message for message in reversed(messages) if message["role"] == "user"), None)
+    if asked and not asked["content"].strip() and not asked.get("images"):
+        raise UnusedRow(DropReason.EMPTY, "has an empty prompt.")
 
 
 def parse_chat_messages(messages: Sequence[Mapping[str, Any]]) -> list[Message]:

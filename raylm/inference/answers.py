@@ -1,16 +1,47 @@
-"""Batches of output lines: how `generate` counts their answers, and which ones survive a new length limit."""
+"""Output lines and their batches: the user's values in them, how `generate` counts their answers, and which ones
+survive a new length limit."""
 
+import json
 from collections import Counter
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
 from typing_extensions import TypedDict  # pydantic needs this one before Python 3.12
 
 from raylm.config.generate import GenerateConfig
+from raylm.data.files.readers import RawRow
+from raylm.data.problems import RowProblem
+from raylm.data.row_json import MAX_DEPTH, SpelledFloat, load_json, read_marks
 
 Line = dict[str, Any]
 """The JSON object in one line of an input or output file."""
+
+
+def _read_number(text: str) -> float:
+    number = float(text)
+    return number if repr(number) == text else SpelledFloat(text)
+
+
+_DECODER = json.JSONDecoder(parse_float=_read_number, parse_constant=lambda name: None if name == "NaN" else name)
+
+
+def load_line(text: str | bytes) -> Any:
+    """Parses JSON so that `dump_json` writes the same numbers again. JSON lacks NaN and infinities, so they become null
+    and text."""
+    return _DECODER.decode(text if isinstance(text, str) else text.decode())
+
+
+def read_own_values(raw: RawRow) -> Line:
+    """Returns a row's values as the user wrote them, even if it's unusable. It has none if it isn't a JSON object."""
+    text = raw.text or ""
+    with suppress(ValueError, RecursionError, RowProblem):
+        if text.count("[") + text.count("{") > MAX_DEPTH:
+            load_json(text)  # refuses a row that's nested too deeply to be written
+        if isinstance(row := load_line(text), dict):
+            return dict(read_marks(row, text))
+    return {}
 
 
 class ResultBatch(TypedDict):

@@ -3,13 +3,10 @@
 Several batches can run at the same time, each in its own thread. A row that fails gets an error in the output.
 """
 
-import json
 import time
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
-
-import pyarrow as pa
 
 from raylm.config.generate import GenerateConfig
 from raylm.data.detection.resolve import SourceFile
@@ -17,19 +14,18 @@ from raylm.data.files.readers import RawRow, format_position
 from raylm.data.formats.images import as_content_parts, locate_message_images
 from raylm.data.formats.reasoning import build_completion_fields
 from raylm.data.inspection.convert import choose_output_name
-from raylm.data.problems import DropReason, as_row_problem
-from raylm.data.prompts import NO_REWARDS, DatasetPrompt, PromptParser, get_row_id
+from raylm.data.problems import RowProblem, as_row_problem
+from raylm.data.prompts import NO_REWARDS, DatasetPrompt, PromptParser, get_row_id, reject_empty_prompt
 from raylm.data.schema import Message
-from raylm.errors import RaylmError
-from raylm.inference.answers import AnswerReader, Line, ResultBatch
+from raylm.errors import DataError
+from raylm.inference.answers import AnswerReader, Line, ResultBatch, read_own_values
 from raylm.inference.backends.protocol import Completion, Engine, Refusal, Request, TokenLogprob, make_row_sampling
-from raylm.inference.batches import RowBatch, decode_batches, encode_batches, make_stopped_batch
+from raylm.inference.batches import PROMPTS, RowBatch
 from raylm.inference.launch import load_backend
+from raylm.inference.stage import Stage
 from raylm.storage.filesystem import format_path, get_basename
 from raylm.storage.urls import hide_secrets
 
-PROMPTS = -1
-"""A stand-in file number for `config.prompts`, which don't come from a file."""
 _RESULT_FIELDS = (
     "completion",
     "completions",
@@ -47,13 +43,6 @@ _RESULT_FIELDS = (
 to training and scoring. They read a table like any other dataset."""
 
 
-class GeneratedBatch(ResultBatch):
-    """A batch of output lines, with what the driver reports about it."""
-
-    fault: tuple[str, str] | None
-    """The location and the problem of the first failed row."""
-
-
 @dataclass(slots=True)
 class _PendingRow:
     """A row whose completions are being generated.
@@ -67,6 +56,7 @@ class _PendingRow:
         columns: The input columns that the output keeps.
         history: The messages before the next assistant turn.
         turns: The `n` completions of each turn so far.
+        error: `error` and `error_kind` in the output, if it has failed.
     """
 
     position: int
@@ -78,7 +68,7 @@ class _PendingRow:
     prompt: DatasetPrompt | None = None
     history: list[Message] = field(default_factory=list)
     turns: list[list[Completion]] = field(default_factory=list)
-    error: Refusal | None = None
+    error: dict[str, str] = field(default_factory=dict)
 
     @property
     def needs_turn(self) -> bool:
@@ -88,8 +78,8 @@ class _PendingRow:
 
     def add_turn(self, results: Sequence[Completion | Refusal]) -> None:
         """Records a turn's results, and extends the history up to the next turn."""
-        self.error = next((result for result in results if isinstance(result, Refusal)), None)
-        if self.error:
+        if refusal := next((result for result in results if isinstance(result, Refusal)), None):
+            self.error = {"error": refusal.problem, "error_kind": refusal.kind}
             return
         self.turns.append([result for result in results if isinstance(result, Completion)])
         if self.prompt and self.needs_turn:
@@ -99,26 +89,11 @@ class _PendingRow:
             self.history += self.prompt.messages[position + 1 : next_position]
 
 
-class GenerateStage:
-    """The Ray Data actor, which processes one batch per call, from several threads at once.
-
-    An error that the user can fix is returned as data, because Ray keeps only the text of a constructor's error.
-    """
+class GenerateStage(Stage):
+    """The Ray Data actor with an engine."""
 
     def __init__(self, config: GenerateConfig, files: Sequence[SourceFile]) -> None:
-        self._error: RaylmError | None = None
-        try:
-            self._generator = BatchGenerator(load_backend(config), config, files)
-        except RaylmError as error:
-            self._error = error
-
-    def __call__(self, table: pa.Table) -> pa.Table:
-        if self._error is None:
-            try:
-                return encode_batches(map(self._generator.generate, decode_batches(table)))
-            except RaylmError as error:
-                self._error = error
-        return encode_batches([make_stopped_batch(self._error)])
+        super().__init__(lambda: BatchGenerator(load_backend(config), config, files).generate)
 
 
 class BatchGenerator:
@@ -131,17 +106,17 @@ class BatchGenerator:
         self._parsers = {number: build_prompt_parser(config, file) for number, file in enumerate(files)}
         self._parsers[PROMPTS] = build_prompt_parser(config, None)
 
-    def generate(self, batch: RowBatch) -> GeneratedBatch:
+    def generate(self, batch: RowBatch) -> ResultBatch:
         """Returns a batch's output lines.
 
         Raises:
-            RaylmError: The engine has failed.
+            RaylmError: The engine has failed, or a row has and on_error=stop.
         """
         start_time = time.monotonic()
         rows = sorted(self._finish_rows(batch), key=lambda row: row.position)
         return self._collect(batch, rows, start_time)
 
-    def generate_by_row(self, batch: RowBatch) -> Iterator[GeneratedBatch]:
+    def generate_by_row(self, batch: RowBatch) -> Iterator[ResultBatch]:
         """Like `generate`, but yields each row as a batch of its own as soon as it's finished."""
         start_time = time.monotonic()
         if not batch["rows"]:  # it only marks the end of a file
@@ -157,48 +132,48 @@ class BatchGenerator:
         while waiting := [row for row in rows if row.needs_turn]:
             yield from (row for row in self._generate_turn(waiting, file) if not row.needs_turn)
 
-    def _collect(self, batch: RowBatch, rows: Sequence[_PendingRow], start_time: float) -> GeneratedBatch:
+    def _collect(self, batch: RowBatch, rows: Sequence[_PendingRow], start_time: float) -> ResultBatch:
         """Returns the results of consecutive rows of a batch."""
+        for row in rows:
+            if row.error and self._config.on_error == "stop":
+                remedy = "Set on_error=keep and resume=true to continue. Editing the input means starting over."
+                raise DataError(row.location, row.error["error"], remedy)
         file = batch["file"]
         start = rows[0].position if rows else batch["start"]
         lines = [self._format_row(row, file) for row in rows]
         results = AnswerReader(self._config).build_batch(file, start, lines, batch["num_rows"])
         results["seconds"] = time.monotonic() - start_time
-        fault = next(((row.location, row.error.problem) for row in rows if row.error), None)
-        return {**results, "fault": fault}
+        return results
 
     def _parse_row(self, file: int, position: int, raw: RawRow) -> _PendingRow:
         if file == PROMPTS:
             row = _PendingRow(position, id=position, seed_key=position, location=f"prompt {position}", source_fields={})
         else:
             path = format_path(self._files[file].path)
-            number = raw.index if raw.index >= 0 else None
             row = _PendingRow(
                 position,
-                id=path if number is None else f"{path}:{number}",
+                id=f"{path}:{raw.index}",
                 seed_key=f"{file}:{get_basename(path)}:{raw.index}",  # names repeat: a/data.jsonl and b/data.jsonl
                 location=format_position(self._files[file].path, raw.index, raw.line),
-                source_fields={"file": path, "row": number},
+                source_fields={"file": path, "row": raw.index},
             )
-        if raw.text is None:
-            row.error = Refusal("malformed", raw.problem)
-            return row
         parser = self._parsers[file]
+        loaded = row.columns = read_own_values(raw)
         try:
+            if raw.text is None:
+                raise RowProblem(raw.problem)
             loaded = parser.load(raw.text)
-            row.columns = loaded
-            id_in_row = get_row_id(loaded)
-            if id_in_row is not None:
-                row.id = id_in_row
-                row.seed_key = id_in_row
-            row.prompt = parser.build_prompt(loaded, raw.format)
+            prompt = parser.build_prompt(loaded, raw.format)
+            reject_empty_prompt(prompt.list_messages())
         except Exception as error:
             problem = as_row_problem(error)
-            is_bug = problem.reason == DropReason.INTERNAL_ERROR
-            row.error = Refusal("internal_error" if is_bug else "malformed", str(problem))
-            return row
-        row.columns = parser.select_other_columns(parser.load_original(raw.text), loaded, row.prompt)
-        if row.prompt.completion_positions:
+            row.error = {"error": str(problem), "error_kind": problem.reason.value}
+        else:
+            row.prompt = prompt
+            row.columns = parser.select_other_columns(row.columns, loaded, prompt)
+        if (own_id := get_row_id(loaded)) is not None:
+            row.id = row.seed_key = own_id
+        if row.prompt and row.prompt.completion_positions:
             row.history = list(row.prompt.messages[: row.prompt.completion_positions[0]])
         return row
 
@@ -245,12 +220,11 @@ class BatchGenerator:
                 line["reference"] = prompt.reference
             elif prompt.expected:
                 line["reference"] = prompt.expected
-        columns = json.loads(json.dumps(row.columns), parse_constant=lambda _: None)  # NaN isn't valid JSON
-        for name, value in columns.items():
-            if name not in line or line[name] != value:
+        for name, value in row.columns.items():
+            if name not in line or name in row.source_fields or line[name] != value:
                 line[choose_output_name(name, row.columns)] = value
         if row.error:
-            line |= {"completion": None, "error": row.error.problem, "error_kind": row.error.kind}
+            line |= {"completion": None, **row.error}
         else:
             completions = [self._format_completion(completion) for completion in row.turns[-1]]
             line |= completions[0] if self._config.n == 1 else {"completions": completions}

@@ -1,5 +1,6 @@
 """Tracks the rows that `generate`, `score` and `evaluate` have finished, and estimates the time left."""
 
+import itertools
 import threading
 import time
 from collections.abc import Iterator, Sequence
@@ -56,7 +57,9 @@ class RowProgress:
         def count() -> None:
             total = num_prompts
             for file in files:
-                num_rows = _count_rows_quickly(file)
+                if max_rows and total >= max_rows:
+                    break
+                num_rows = _count_rows_quickly(file, max_rows)
                 if num_rows is None:
                     return
                 total += num_rows
@@ -104,7 +107,7 @@ class RowProgress:
         return ProgressLine(label, "  ".join(details), num_done / self.num_rows, remaining_s)
 
 
-def _count_rows_quickly(file: SourceFile) -> int | None:
+def _count_rows_quickly(file: SourceFile, max_rows: int | None) -> int | None:
     """Returns the number of rows of a local Parquet file, or of lines of a local text file that is not compressed."""
     if not file.location.is_on_disk:
         return None
@@ -115,6 +118,8 @@ def _count_rows_quickly(file: SourceFile) -> int | None:
             return int(pq.read_metadata(file.path).num_rows)
         if Path(file.path).suffix.lower() in (".jsonl", ".ndjson", ".txt"):
             with open(file.path, "rb") as stream:
+                if max_rows:
+                    return sum(1 for _ in itertools.islice(stream, max_rows))
                 return sum(chunk.count(b"\n") for chunk in iter(lambda: stream.read(2**20), b""))
     except Exception:  # the reader reports the error
         return None

@@ -19,8 +19,9 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import IO, Any
 
+from raylm.data.row_json import dump_json
 from raylm.errors import DataError, RunDirError
-from raylm.inference.answers import AnswerReader, Line, ResultBatch, StoredRow
+from raylm.inference.answers import AnswerReader, Line, ResultBatch, StoredRow, load_line
 from raylm.inference.fingerprint import RULES_VERSION, describe_fingerprint_changes
 from raylm.inference.output import (
     check_output,
@@ -140,7 +141,7 @@ class ResultLog:
         assert self._log is not None
         offset = self._log.seek(0, os.SEEK_END)
         try:
-            self._log.write(f"{json.dumps(batch)}\n".encode())
+            self._log.write(f"{dump_json(batch, ensure_ascii=True)}\n".encode())
             self._log.flush()
         except OSError as error:
             raise DataError(
@@ -311,7 +312,7 @@ class ResultLog:
         for file in sorted(self._batch_index):
             for _, (_, offset) in sorted(self._batch_index[file].items()):
                 self._log.seek(offset)
-                yield from BATCH.parse(json.loads(self._log.readline()))["rows"]
+                yield from BATCH.parse(load_line(self._log.readline()))["rows"]
 
     def _get_output_size(self) -> int:
         """Returns the size of the output, 0 if it does not exist."""
@@ -341,7 +342,7 @@ def _recover_batches(path: Path) -> Iterator[tuple[ResultBatch, int]]:
             if not line.endswith(b"\n"):
                 break
             try:
-                yield BATCH.parse(json.loads(line)), offset
+                yield BATCH.parse(load_line(line)), offset
             except ValueError:
                 logger.warning("%s: the line at byte %d is damaged. Its rows will be recomputed.", path, offset)
             offset += len(line)

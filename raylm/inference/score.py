@@ -1,43 +1,34 @@
-"""`raylm score`: adds reward model scores to a dataset's rows.
-
-The model runs in this process, or in Ray Data actors if the job is large or needs Ray. Each scored batch is appended to
-a log, so a killed call can resume (result_log.py).
-"""
+"""`raylm score`: checks a reward model, and gives it to the job that reads rows and writes their scores (job.py)."""
 
 import logging
-from collections.abc import Generator, Mapping, Sequence
-from contextlib import closing
+import math
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import TYPE_CHECKING
 
-from raylm.cluster.connection import connect_to_ray, uses_cluster, uses_local_ray
+from raylm.cluster.connection import uses_cluster, uses_local_ray
 from raylm.config.objective import SUPERVISED
 from raylm.config.score import ScoreConfig
 from raylm.config.shared import ModelConfig
-from raylm.data.dataset import Use, open_dataset
+from raylm.data.dataset import Use
 from raylm.data.detection.advice import check_parsed_columns
-from raylm.data.detection.resolve import SourceFile, check_files_exist
+from raylm.data.detection.resolve import SourceFile
 from raylm.data.detection.rows import parse_text
 from raylm.data.files.readers import RawRow
 from raylm.data.formats.parsed_row import ParsedRow
-from raylm.inference.answers import ResultBatch
-from raylm.inference.batches import (
-    MAX_LOCAL_ROWS,
-    count_first_rows,
-    read_batches_here,
-    read_unfinished_batches,
-    run_stage,
-)
-from raylm.inference.dataframes import DataFrameReader, defer_dataframe
+from raylm.inference.batches import JobInput
+from raylm.inference.dataframes import DataFrameReader
 from raylm.inference.fingerprint import fingerprint_inference
-from raylm.inference.launch import count_local_cpus, make_actor_options, uses_local_gpus
-from raylm.inference.output import check_output, check_output_size, read_output_dataset
+from raylm.inference.job import Compute, Job, check_paths, open_input, run_job
+from raylm.inference.launch import uses_local_gpus
+from raylm.inference.output import read_output_dataset
 from raylm.inference.plan import needs_actors
-from raylm.inference.progress import show_rows
-from raylm.inference.reading import check_text_files, read_like_run
-from raylm.inference.result_log import ResultLog
-from raylm.inference.score_stage import ScoreStage, parse_answered_row, select_scores
-from raylm.inference.tables import Frames, TableSource
+from raylm.inference.reading import read_like_run
+from raylm.inference.score_stage import BatchScorer, ScoreStage, parse_answered_row, select_scores
+from raylm.inference.stage import StagePlan
+from raylm.inference.tables import Frames
 from raylm.models.files.export_record import find_record
 from raylm.models.files.hub_snapshot import resolve_commit
 from raylm.models.files.opened import locate_model, open_model
@@ -87,41 +78,44 @@ class ScoreResult(ReadableResult):
         return read_output_dataset(self.output)
 
 
-def check_scoring(config: ScoreConfig) -> None:
-    """Raises RaylmError for an invalid output, file or model. Reads no rows."""
-    check_output(config.output)
-    open_dataset(config.data, Use.SCORING, "the data setting")
-    _check_model(resolve_models(config))
+def check_scoring(config: ScoreConfig) -> tuple[ScoreConfig, "ModelUse", Sequence[SourceFile]]:
+    """Runs the checks that need no weights, and returns the resolved settings, the model's use and the files.
 
-
-def run_scoring(config: ScoreConfig, frames: Frames | None = None) -> ScoreResult:
-    """Scores all rows. Raises RaylmError, before loading a model where possible."""
-    check_output(config.output)
-    check_files_exist(config.data)
+    Raises:
+        RaylmError: The settings, the model or the files can't be used.
+    """
+    check_paths(config)
     config = resolve_models(config)
     folder = locate_model(config.model)
     use = _check_model(config)
     config = read_like_run(config, find_record(folder, use.config.revision))
-    dataset = open_dataset(config.data, Use.SCORING, "the data setting")
-    check_text_files(dataset.with_settings(max_rows=config.max_rows))
-    files = dataset.files
+    files = open_input(config, Use.SCORING).files
     _check_columns(files, config.role_map)
-    check_output_size(config.output, files, config.max_rows)
-    use = replace(use, config=use.config.replace({"path": folder}))
-    fingerprint = fingerprint_inference(config, [folder], files)
-    source = TableSource(
-        select_results=select_scores, files=files, versions=fingerprint["versions"], frames=frames or {}
+    return config, replace(use, config=use.config.replace({"path": folder})), files
+
+
+def run_scoring(config: ScoreConfig, frames: Frames | None = None) -> ScoreResult:
+    """Scores all rows. Raises RaylmError, before loading a model where possible."""
+    config, use, files = check_scoring(config)
+    fingerprint = fingerprint_inference(config, [use.config.path], files)
+    config = config.replace({"template": make_yaml_absolute(config.template)})
+    needs_ray = uses_cluster(config.cluster_address) or needs_actors(config) or config.num_cpus is not None
+    job = Job(
+        action="scoring",
+        counted_tokens="prompt_tokens",
+        config=config,
+        input=JobInput(files, max_rows=config.max_rows),
+        fingerprint=fingerprint,
+        select_results=select_scores,
+        open_model=partial(_open_scorer, config, use, files),
+        plan_stage=partial(_plan_stage, config, use, files),
+        min_ray_data_rows=0 if needs_ray else math.inf,
     )
-    with ResultLog(config.output, fingerprint, overwrite=config.overwrite) as result_log:
-        totals = result_log.totals
-        file_numbers = range(len(files))
-        resumed = totals.rows
-        if not result_log.is_finished:
-            if result_log.list_unfinished_files(file_numbers):
-                _score_all(config, use, files, result_log)
-            result_log.finish(file_numbers, source)
-    read_dataframe = defer_dataframe(source, config.output)
-    return ScoreResult(config.output, totals.rows, totals.completions, totals.failed, resumed, read_dataframe)
+    finished = run_job(job, frames)
+    totals = finished.totals
+    return ScoreResult(
+        config.output, totals.rows, totals.completions, totals.failed, finished.resumed, finished.read_dataframe
+    )
 
 
 def _check_model(config: ScoreConfig) -> "ModelUse":
@@ -146,26 +140,8 @@ def _check_columns(files: Sequence[SourceFile], role_map: Mapping[str, str]) -> 
     check_parsed_columns(files, parse, SUPERVISED)
 
 
-def _score_all(config: ScoreConfig, use: "ModelUse", files: Sequence[SourceFile], result_log: ResultLog) -> None:
-    config = config.replace({"template": make_yaml_absolute(config.template)})
-    needs_ray = uses_cluster(config.cluster_address) or needs_actors(config) or config.num_cpus is not None
-    uses_ray_data = needs_ray or count_first_rows(files, config.max_rows) > MAX_LOCAL_ROWS
-    score_batches = _score_on_ray_data if uses_ray_data else _score_in_driver
-    with (
-        show_rows("scoring", num_resumed=result_log.totals.rows) as progress,
-        closing(score_batches(config, use, files, result_log)) as batches,
-    ):
-        progress.start_counting(files, config.max_rows)
-        for batch in batches:
-            if result_log.add(batch) and batch["rows"]:
-                num_failed = sum(batch["failed"].values())
-                num_tokens = batch["prompt_tokens"]
-                progress.advance(len(batch["rows"]), num_tokens, num_failed=num_failed, batch_s=batch["seconds"])
-
-
-def _score_in_driver(
-    config: ScoreConfig, use: "ModelUse", files: Sequence[SourceFile], result_log: ResultLog
-) -> Generator[ResultBatch, None, None]:
+@contextmanager
+def _open_scorer(config: ScoreConfig, use: "ModelUse", files: Sequence[SourceFile]) -> Iterator[Compute]:
     from raylm.inference.backends.weights import prepare_device
     from raylm.models.load import hide_transformers_warnings
     from raylm.utils.device import release_freed_memory
@@ -173,32 +149,17 @@ def _score_in_driver(
     use_gpu = uses_local_gpus(config)
     prepare_device(config.replace({"use_gpu": use_gpu}))
     _log_precision(config, use, on_gpu=use_gpu, is_here=True)
-    batches = read_batches_here(files, result_log, batch_size=config.batch_size, max_rows=config.max_rows)
     try:
-        with hide_transformers_warnings():
-            yield from map(ScoreStage(config, use, files, use_gpu).score, batches)
+        with hide_transformers_warnings(), closing(BatchScorer(config, use, files, use_gpu)) as scorer:
+            yield lambda batch: [scorer.score(batch)]
     finally:
         release_freed_memory()
 
 
-def _score_on_ray_data(
-    config: ScoreConfig, use: "ModelUse", files: Sequence[SourceFile], result_log: ResultLog
-) -> Generator[ResultBatch, None, None]:
-    with connect_to_ray(config.cluster_address, num_cpus=count_local_cpus(config)):
-        from ray.data import ActorPoolStrategy
-
-        options = make_actor_options(config)
-        use_gpu = options["num_gpus"] > 0
-        _log_precision(config, use, on_gpu=use_gpu, is_here=uses_local_ray())
-        yield from run_stage(
-            read_unfinished_batches(files, result_log, batch_size=config.batch_size, max_rows=config.max_rows),
-            ScoreStage,
-            (config, use, files, use_gpu),
-            pool=ActorPoolStrategy(size=config.num_replicas),
-            actor_options=options,
-            model=config.model,
-            remedy="Use more memory, and run the same command again to resume.",
-        )
+def _plan_stage(config: ScoreConfig, use: "ModelUse", files: Sequence[SourceFile], use_gpu: bool) -> StagePlan:
+    _log_precision(config, use, on_gpu=use_gpu, is_here=uses_local_ray())
+    remedy = "Use more memory, and run the same command again to resume."
+    return StagePlan(ScoreStage, (config, use, files, use_gpu), config.model, remedy)
 
 
 def _log_precision(config: ScoreConfig, use: "ModelUse", *, on_gpu: bool, is_here: bool) -> None:

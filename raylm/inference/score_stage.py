@@ -5,11 +5,7 @@ import time
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from functools import cache
 from typing import TYPE_CHECKING, Any
-
-import pyarrow as pa
-from pydantic import JsonValue
 
 from raylm.config.data import DataConfig
 from raylm.config.score import ScoreConfig
@@ -20,27 +16,29 @@ from raylm.data.formats.parsed_row import ParsedRow
 from raylm.data.formats.reasoning import get_final_answer
 from raylm.data.formats.renaming import rename_columns
 from raylm.data.problems import RowProblem, as_row_problem
-from raylm.data.prompts import parse_completions
-from raylm.data.row_json import load_json
+from raylm.data.prompts import parse_completions, reject_empty_prompt
 from raylm.data.schema import build_conversation, format_as_text, parse_messages
-from raylm.errors import ModelError
-from raylm.inference.answers import Line, ResultBatch
-from raylm.inference.batches import (
-    RowBatch,
-    decode_batches,
-    encode_batches,
-    make_stopped_batch,
-)
+from raylm.inference.answers import Line, ResultBatch, read_own_values
+from raylm.inference.batches import RowBatch
+from raylm.inference.stage import Stage
 
 if TYPE_CHECKING:
     from raylm.objectives.roles import ModelUse
 
+_RESULT_FIELDS = ("score", "scores", "error", "error_kind")
 _ANSWERED_COLUMNS = {"messages", "prompt", "system", "tools", "answer", "answers"}
 """The columns that are scored in a dataset that has answers next to its prompts."""
 
 
-class ScoreStage:
-    """Scores batches of rows, in a Ray Data actor or in the driver."""
+class ScoreStage(Stage):
+    """The Ray Data actor with a reward model."""
+
+    def __init__(self, config: ScoreConfig, use: "ModelUse", files: Sequence[SourceFile], use_gpu: bool) -> None:
+        super().__init__(lambda: BatchScorer(config, use, files, use_gpu).score)
+
+
+class BatchScorer:
+    """Loads a reward model and scores batches of rows. Raises ModelError if the model can't be loaded."""
 
     def __init__(self, config: ScoreConfig, use: "ModelUse", files: Sequence[SourceFile], use_gpu: bool) -> None:
         import torch
@@ -56,23 +54,19 @@ class ScoreStage:
         self._files = files
         self._role_map = config.role_map
         device = torch.device("cuda" if use_gpu else "cpu")
-        # Loads on first use, because Ray keeps only the text of an error in a constructor.
-        self._load_model = cache(lambda: RewardModel(use, data_config, files, device, config.precision))
+        self._model = RewardModel(use, data_config, files, device, config.precision)
 
-    def __call__(self, table: pa.Table) -> pa.Table:
-        """Adds scores to batches from `raylm.inference.batches`."""
-        try:
-            return encode_batches(self.score(batch) for batch in decode_batches(table))
-        except ModelError as error:
-            return encode_batches([make_stopped_batch(error)])
+    def close(self) -> None:
+        """Frees the model."""
+        del self._model
 
     def score(self, batch: RowBatch) -> ResultBatch:
-        """Returns a batch's rows with their scores. Raises ModelError if the model can't be loaded or overflows."""
-        model = self._load_model()
+        """Returns a batch's rows with their scores. Raises ModelError if the model overflows."""
         start_time = time.monotonic()
-        rows = [self._tokenize_row(batch["file"], RawRow(*raw)) for raw in batch["rows"]]
+        raw_rows = [RawRow(*raw) for raw in batch["rows"]]
+        rows = [(_rename_clashes(read_own_values(raw)), self._tokenize_row(batch["file"], raw)) for raw in raw_rows]
         sequences = [tokens for _, completions in rows if isinstance(completions, list) for tokens in completions]
-        scores = iter(model.score(sequences))
+        scores = iter(self._model.score(sequences))
         lines = []
         failed = Counter[str]()
         for row, completions in rows:
@@ -82,7 +76,7 @@ class ScoreStage:
                 continue
             values = [next(scores) for _ in completions]
             if not all(map(math.isfinite, values)):
-                raise model.non_finite_error
+                raise self._model.non_finite_error
             if len(values) == 1:
                 lines.append({**row, "score": values[0]})
             else:
@@ -101,34 +95,38 @@ class ScoreStage:
             "seconds": time.monotonic() - start_time,
         }
 
-    def _tokenize_row(self, file: int, raw: RawRow) -> tuple[dict[str, Any], list[list[int]] | RowProblem]:
-        """Returns the parsed row, and the tokens of each completion or the problem with the row."""
-        row: JsonValue = {}
+    def _tokenize_row(self, file: int, raw: RawRow) -> list[list[int]] | RowProblem:
+        """Returns the tokens of each completion, or the problem with the row."""
         try:
             if raw.text is None:
                 raise RowProblem(raw.problem)
-            row = load_json(raw.text)
-            if isinstance(row, dict):  # without the results of an earlier call
-                row = {key: value for key, value in row.items() if key not in ("score", "scores")}
-                failed = {"error", "error_kind"} <= row.keys() and row.get("completion", "") is not None
-                row = {key: value for key, value in row.items() if not (failed and key in ("error", "error_kind"))}
-            completions = _parse_row(raw, self._files[file], self._role_map)
-            model = self._load_model()
-            sequences = [model.encode(completion, file) for completion in completions]
-            if (length := max(map(len, sequences), default=0)) > model.max_seq_len:
-                raise RowProblem(f"has {length} tokens, more than max_seq_len={model.max_seq_len}.")
-            assert isinstance(row, dict)  # other rows cannot be parsed
-            return row, sequences
+            sequences = []
+            for completion in _parse_row(raw, self._files[file], self._role_map):
+                if completion.kind == "conversation":
+                    reject_empty_prompt(completion.fields["messages"])
+                sequences.append(self._model.encode(completion, file))
+            if (length := max(map(len, sequences), default=0)) > self._model.max_seq_len:
+                raise RowProblem(f"has {length} tokens, more than max_seq_len={self._model.max_seq_len}.")
+            return sequences
         except Exception as error:
-            if not isinstance(row, dict):
-                row = {}
-            return row, as_row_problem(error)
+            return as_row_problem(error)
 
 
 def select_scores(line: Line) -> Line:
     """Returns the fields of an output line that don't come from its input row."""
     scores: Line = {name: line[name] for name in ("score", "scores") if name in line}
     return scores or {"score": None, "error": line["error"], "error_kind": line["error_kind"]}
+
+
+def _rename_clashes(row: Line) -> Line:
+    """A result keeps its name, so an input column with the same one gets a prefix."""
+
+    def rename(name: str) -> str:
+        while name in row:
+            name = f"input_{name}"
+        return name
+
+    return {rename(name) if name in _RESULT_FIELDS else name: value for name, value in row.items()}
 
 
 def _parse_row(raw: RawRow, file: SourceFile, role_map: Mapping[str, str]) -> list[ParsedRow]:

@@ -1,19 +1,10 @@
 """The prompts that generation makes from rows of each format."""
 
-import errno
-import gzip
-import io
 import json
-from pathlib import Path
 from typing import Any
 
-import pyarrow as pa
 import pytest
 
-from raylm.config.data import SourceConfig
-from raylm.data.detection.resolve import list_files
-from raylm.data.files import readers
-from raylm.data.files.readers import RawRow
 from raylm.data.problems import RowProblem, as_row_problem
 from raylm.data.prompts import DatasetPrompt, PromptParser, get_row_id
 from raylm.data.schema import IMAGE_MARK
@@ -21,7 +12,6 @@ from raylm.data.templates.resolve import load_chat_template
 from raylm.data.tokenization.prompt_encoder import PromptEncoder
 from raylm.engines.vllm_engine import make_sampling_params
 from raylm.errors import ConfigError
-from raylm.inference.batches import decode_batches, read_file_batches, split_into_batches
 from raylm.models.tokenizer import load_tokenizer
 from raylm.utils.seeds import derive_seed
 from tests.data.support import bare, rows_of, table_of
@@ -193,70 +183,6 @@ def test_options_of_the_template_reach_the_prompt(tiny_model_dir: Any) -> None:
     assert loaded.decode(encoder.encode_conversation(own)) == "hello yes"
 
 
-def test_batches_skip_what_is_done_and_count_rows() -> None:
-    rows = [RawRow(place, place + 1, f'"{place}"') for place in range(10)]
-    found = list(split_into_batches(rows, 3, [(2, 4), (7, 8)], 3))
-    assert [(batch["start"], [RawRow(*row).index for row in batch["rows"]]) for batch in found] == [
-        (0, [0, 1]),
-        (4, [4, 5, 6]),
-        (8, [8, 9]),
-        (10, []),
-    ]
-    assert [batch["num_rows"] for batch in found] == [-1, -1, -1, 10]
-    few = split_into_batches(rows, 3, [], 3, max_rows=4)
-    assert [(batch["start"], len(batch["rows"]), batch["num_rows"]) for batch in few] == [
-        (0, 3, -1),
-        (3, 1, -1),
-        (4, 0, 4),
-    ]
-    assert next(iter(split_into_batches(rows, 3, [], 3, max_rows=0)))["num_rows"] == 0
-
-
-class Torn(io.BytesIO):
-    """A file that raises an error after a few lines."""
-
-    def readinto(self, buffer: Any, /) -> int:
-        if self.tell():
-            raise OSError(errno.EIO, "Input/output error")
-        return super().readinto(buffer[:100])
-
-
-def test_a_file_that_cannot_be_read_on_is_not_finished(tmp_path: Path, monkeypatch: Any, caplog: Any) -> None:
-    text = "".join(f'{{"text": "row {row:03}"}}\n' for row in range(50))
-    for name in ("a", "b"):
-        (tmp_path / f"{name}.jsonl").write_text(text)
-    files = list_files([SourceConfig(path=str(tmp_path))])
-
-    def brought(max_rows: int | None = None) -> list[tuple[int, int, int, int]]:
-        tables = read_file_batches(pa.table({"numbers": [[0, 1]]}), files, {}, batch_size=3, max_rows=max_rows)
-        found = [batch for table in tables for batch in decode_batches(table)]
-        return [(one["file"], one["start"], len(one["rows"]), one["num_rows"]) for one in found]
-
-    whole = brought()
-    with monkeypatch.context() as patch:
-        patch.setattr(
-            readers,
-            "open_bytes",
-            lambda path: io.BufferedReader((Torn if path.endswith("a.jsonl") else io.BytesIO)(text.encode())),
-        )
-        torn = brought()
-        assert torn[:2] == [(0, 0, 3, -1), (0, 3, 2, -1)]
-        assert torn[2:] == [one for one in whole if one[0] == 1]
-        assert brought(max_rows=60) == torn[:2]
-        assert (
-            "a.jsonl: cannot be read: Input/output error. Run the command again to read its remaining rows"
-            in caplog.text
-        )
-
-
-def test_a_damaged_file_is_a_fault_of_the_file(tmp_path: Path) -> None:
-    path = tmp_path / "a.jsonl.gz"
-    path.write_bytes(gzip.compress(b'{"text": "a"}\n' * 1000)[:40])
-    last = list(readers.read_rows(str(path)))[-1]
-    assert (last.index, last.text, last.unread) == (-1, None, False)
-    assert list(split_into_batches([last], 0, [], 3))[-1]["num_rows"] == 1
-
-
 def test_an_integer_of_too_many_digits_is_a_fault_of_its_row() -> None:
     reader = PromptParser("auto", {}, "auto", {}, None, "last")
     with pytest.raises(ValueError, match="Exceeds the limit") as caught:
@@ -268,19 +194,6 @@ def test_seeds_depend_on_the_row_alone_and_leave_room_for_n() -> None:
     assert derive_seed(1, "a") == derive_seed(1, "a")
     assert len({derive_seed(seed, key) for seed in range(3) for key in range(1000)}) == 3000
     assert all(0 <= derive_seed(0, key) < 2**62 for key in range(1000))
-
-
-def test_max_rows_counts_over_files_whatever_is_done(tmp_path: Path) -> None:
-    for name, count in (("a", 3), ("b", 5), ("c", 2)):
-        (tmp_path / f"{name}.jsonl").write_text("".join(f'{{"text": "{name}{row}"}}\n' for row in range(count)))
-    files = list_files([SourceConfig(path=str(tmp_path))])
-    for done in ({}, {0: [(0, 3)], 1: [(1, 2)]}):
-        found = read_file_batches(pa.table({"numbers": [[0, 1, 2]]}), files, done, batch_size=2, max_rows=6)
-        batches = [batch for table in found for batch in decode_batches(table)]
-        rows = {(batch["file"], batch["start"] + at) for batch in batches for at in range(len(batch["rows"]))}
-        skipped = {(file, row) for file, ranges in done.items() for start, stop in ranges for row in range(start, stop)}
-        assert rows == {(0, 0), (0, 1), (0, 2), (1, 0), (1, 1), (1, 2)} - skipped
-        assert {batch["file"]: batch["num_rows"] for batch in batches if batch["num_rows"] >= 0} == {0: 3, 1: 3, 2: 0}
 
 
 def test_sampling_that_vllm_refuses_is_a_fault_of_the_configuration() -> None:

@@ -40,8 +40,7 @@ def rows_of(folder: Path) -> int:
     (folder / "d.json").write_text(json.dumps({"type": "text_only", "instances": instances}))
     (folder / "e.csv").write_text("id,question\nq1,yes\n")
     (folder / "empty.jsonl").write_text("")
-    (folder / "f.parquet").write_bytes(b"PAR1 no")
-    return ROWS + 1 + 2 + 1 + 1
+    return ROWS + 1 + 2 + 1
 
 
 def settings(model: Path, data: Path, output: Path, **more: Any) -> dict[str, Any]:
@@ -94,13 +93,10 @@ def lines_of(path: Path) -> list[dict[str, Any]]:
 def check(lines: list[dict[str, Any]]) -> None:
     """Checks that the output has each row of `rows_of` once, in order."""
     names = [Path(line["file"]).name for line in lines]
-    assert names == ["a.jsonl"] * 41 + ["b.jsonl.gz"] * 40 + ["c.parquet"] * 40 + ["d.json"] * 2 + [
-        "e.csv",
-        "f.parquet",
-    ]
+    assert names == ["a.jsonl"] * 41 + ["b.jsonl.gz"] * 40 + ["c.parquet"] * 40 + ["d.json"] * 2 + ["e.csv"]
     assert [line["id"] for line in lines if str(line["id"]).startswith("c")] == [f"c{number}" for number in range(ROWS)]
     failed = {(Path(line["file"]).name, line["row"]): line["error_kind"] for line in lines if "error" in line}
-    assert failed == {("a.jsonl", 40): "malformed", ("d.json", 1): "too_long", ("f.parquet", None): "malformed"}
+    assert failed == {("a.jsonl", 40): "malformed", ("d.json", 1): "too_long"}
     assert all(line["completion"] is not None for line in lines if "error" not in line)
 
 
@@ -113,7 +109,7 @@ def test_an_interrupted_run_goes_on_and_a_finished_one_is_not_done_again(
 ) -> None:
     """The run is interrupted after the last batch, so that the next attempt needs no engine. Completions are assigned
     by the number of the row."""
-    monkeypatch.setattr("raylm.inference.generate.MAX_LOCAL_ROWS", ROWS)
+    monkeypatch.setattr("raylm.inference.batches.MAX_LOCAL_ROWS", ROWS)
     prompts = ["hello", "who are you?", "yes"]
     total = len(prompts) + rows_of(tmp_path / "data")
     output = tmp_path / "out.jsonl"
@@ -128,7 +124,7 @@ def test_an_interrupted_run_goes_on_and_a_finished_one_is_not_done_again(
     assert main(words_of(config)) == 3  # some rows fail
     result = json.loads(capsys.readouterr().out.splitlines()[-1])
     assert result["resumed"] == total
-    assert (result["prompts"], result["failed"]) == (total, {"malformed": 2, "too_long": 1})
+    assert (result["prompts"], result["failed"]) == (total, {"malformed": 1, "too_long": 1})
     lines = lines_of(output)
     check(lines[len(prompts) :])
     assert [line["messages"][-1]["content"] for line in lines[: len(prompts)]] == prompts
@@ -146,7 +142,7 @@ def test_an_interrupted_run_goes_on_and_a_finished_one_is_not_done_again(
 def test_without_ray_each_row_is_saved_as_it_ends(
     tiny_model_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raylm.inference.generate.connect_to_ray", None)
+    monkeypatch.setattr("raylm.inference.job.connect_to_ray", None)
     total = rows_of(tmp_path / "data")
     config = settings(tiny_model_dir, tmp_path / "data", tmp_path / "whole.jsonl", engine={}, backend="transformers")
     config |= {"max_tokens": 6, "stop": list("aeiou"), "n": 2, "batch_size": 32}

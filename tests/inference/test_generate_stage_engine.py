@@ -16,7 +16,7 @@ from raylm.data.tokenization.prompt_encoder import PromptEncoder
 from raylm.engines.vllm_engine import make_engine_environment
 from raylm.errors import ConfigError, RaylmError
 from raylm.inference.backends.vllm_loop import EngineLoop
-from raylm.inference.batches import split_into_batches
+from raylm.inference.batches import PROMPTS, split_into_batches
 from tests.support.vllm_programs import VllmPrograms
 
 MAX_MODEL_LEN = 128
@@ -53,7 +53,7 @@ class Holder:
         from concurrent.futures import ThreadPoolExecutor
 
         from raylm.inference.backends.vllm_backend import VllmBackend
-        from raylm.inference.generate_stage import PROMPTS, BatchGenerator
+        from raylm.inference.generate_stage import BatchGenerator
 
         files = list_files(config.data)
         generator = BatchGenerator(VllmBackend(config, self._loop), config, files)

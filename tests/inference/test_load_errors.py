@@ -16,16 +16,15 @@ import pytest
 
 import raylm
 from raylm.errors import ConfigError, ModelError
-from raylm.inference import generate
-from raylm.inference.batches import decode_batches, encode_batches, raise_if_stopped
-from raylm.inference.generate_stage import GenerateStage
+from raylm.inference import batches, job
+from raylm.inference.stage import decode_batches, encode_batches
 
-def run_stage_without_ray(job, result_log):
-    stage = GenerateStage(job.config, job.files)
-    yield from map(raise_if_stopped, decode_batches(stage(encode_batches([{}]))))
+def run_stage_without_ray(job, *_):
+    plan = job.plan_stage(False)
+    yield from decode_batches(plan.stage(*plan.arguments)(encode_batches([{}])))
 
-generate._generate_on_ray_data = run_stage_without_ray
-generate.MAX_LOCAL_ROWS = 0
+job._compute_on_ray_data = run_stage_without_ray
+batches.MAX_LOCAL_ROWS = 0
 config = {"model": sys.argv[1], "output": sys.argv[2], "prompts": ["hello"] * 65, "max_tokens": 4, "overwrite": True}
 with pytest.raises(ModelError, match="vLLM cannot load it: .*max_model_len") as caught:
     raylm.generate({**config, "max_model_len": 100_000, "engine": {"hf_overrides": {}}})
@@ -34,7 +33,7 @@ newer = Path(shutil.copytree(sys.argv[1], sys.argv[2] + ".model"), "config.json"
 newer.write_text(newer.read_text().replace('"llama"', '"qwen9"'))
 with pytest.raises(ModelError, match="type qwen9, .*make setup-newest"):
     raylm.generate({**config, "model": str(newer.parent)})
-generate.MAX_LOCAL_ROWS = 100  # from a child process
+batches.MAX_LOCAL_ROWS = 100  # from a child process
 with pytest.raises(ConfigError, match="Did you mean max_num_seqs"):
     raylm.generate({**config, "engine": {"max_num_sequences": 8}})
 """

@@ -30,8 +30,9 @@ import json
 import sys
 
 from raylm.config.generate import GenerateConfig
-from raylm.inference.batches import decode_batches, encode_batches
-from raylm.inference.generate_stage import PROMPTS, GenerateStage
+from raylm.inference.batches import PROMPTS
+from raylm.inference.generate_stage import GenerateStage
+from raylm.inference.stage import decode_batches, encode_batches
 
 config = GenerateConfig.model_validate_json(sys.argv[1])
 stage = GenerateStage(config, [])

@@ -12,7 +12,8 @@ from ray.exceptions import ActorDiedError
 from transformers import AutoModelForSequenceClassification, AutoTokenizer
 
 import raylm
-from raylm.errors import ColumnsError, ModelError
+from raylm.cli import main
+from raylm.errors import ColumnsError, ConfigError, ModelError
 from raylm.inference.result_log import ResultLog
 from raylm.inference.score_stage import _parse_generated_row
 from tests.data.support import bot, chat, user
@@ -80,13 +81,13 @@ def test_completions_of_each_format_get_their_scores_and_a_killed_call_resumes(
         raylm.score(config)
     monkeypatch.setattr(ResultLog, "add", add)
     assert not output.exists()
-    monkeypatch.setattr("raylm.inference.score.MAX_LOCAL_ROWS", 0)
+    monkeypatch.setattr("raylm.inference.batches.MAX_LOCAL_ROWS", 0)
     result = raylm.score(config)
     assert result.resumed == 8
     assert (result.rows, result.failed) == (len(ROWS), {"malformed": 1})
     lines = [json.loads(line) for line in output.read_text().splitlines()]
     for line, row in zip(lines, ROWS, strict=True):
-        assert all(line[key] == value for key, value in row.items() if key not in ("score", "error", "error_kind"))
+        assert all(line.get(f"input_{key}", line.get(key)) == value for key, value in row.items())
     yes_me, no, yes = _expected(reward_model, "yes, me", "no", "yes")
     assert lines[0]["score"] == pytest.approx(yes_me, abs=1e-4)
     assert lines[1]["scores"] == pytest.approx([yes_me, no], abs=1e-4)
@@ -111,7 +112,7 @@ def test_a_batch_that_kills_its_actor_is_not_retried_forever(
             os._exit(1)
 
     monkeypatch.setattr("raylm.inference.score.ScoreStage", DyingStage)
-    monkeypatch.setattr("raylm.inference.score.MAX_LOCAL_ROWS", 0)
+    monkeypatch.setattr("raylm.inference.batches.MAX_LOCAL_ROWS", 0)
     data = tmp_path / "data.jsonl"
     data.write_text(json.dumps(ROWS[0]))
     with pytest.raises(ModelError) as caught:
@@ -127,6 +128,26 @@ def test_scores_join_the_table_that_generate_wrote(reward_model: Path, tiny_mode
     written = pd.read_excel(tmp_path / "scores.xlsx", engine="calamine")
     assert list(scored.columns) == list(written.columns) == [*answers.columns, "score"]
     assert scored.score[0] == pytest.approx(_expected(reward_model, answers.completion[0])[0], abs=1e-4)
+
+
+def test_own_values_stay_and_the_output_can_be_scored_and_trained_on(reward_model: Path, tmp_path: Path) -> None:
+    own = '"score": 3.10, "scores": [1234567890123456.78], "error": "none"'
+    data = tmp_path / "rated.jsonl"
+    data.write_text(
+        "".join(f'{{"prompt": "{prompt}", "completion": "yes", {own}, "x": NaN}}\n' for prompt in ("who?", ""))
+    )
+    with pytest.raises(ConfigError, match="is an input file"):
+        raylm.score(reward_model, data=data, output=data, overwrite=True)
+    first = tmp_path / "first.jsonl"
+    second = tmp_path / "second.jsonl"
+    assert raylm.score(reward_model, data=data, output=first).failed == {"empty": 1}
+    raylm.score(reward_model, data=first, output=second)
+    for output in (first, second):
+        renamed = '"input_score": 3.10, "input_scores": [1234567890123456.78], "input_error": "none", "x": null'
+        assert output.read_text().count(renamed) == 2
+        assert main(["data", "preview", str(reward_model / "export"), f"data={output}"]) == 0
+    line = json.loads(second.read_text().splitlines()[0])
+    assert line["input_input_score"] == line["score"] == pytest.approx(_expected(reward_model, "yes")[0], abs=1e-4)
 
 
 def test_generated_completions_are_scored_without_their_thinking() -> None:

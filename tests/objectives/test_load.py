@@ -15,7 +15,7 @@ from raylm.config.score import ScoreConfig
 from raylm.config.shared import ModelConfig
 from raylm.errors import ConfigError, ModelError
 from raylm.inference.score import _check_model, check_scoring
-from raylm.inference.score_stage import ScoreStage
+from raylm.inference.score_stage import BatchScorer
 from raylm.models.load import load_model
 from raylm.objectives.build import make_module
 from raylm.objectives.load import freeze_model, load_checked
@@ -221,7 +221,7 @@ def test_evaluate_and_score_run_a_models_code_only_with_permission(
     assert custom == pytest.approx(base)
     config = load_config(ScoreConfig, {"model": str(custom_model("reward")), "data": data, "trust_remote_code": True})
     check_scoring(config)
-    ScoreStage(config, _check_model(config), [], use_gpu=False)._load_model()
+    BatchScorer(config, _check_model(config), [], use_gpu=False)
 
 
 def test_teacher_and_reward_model_have_their_own_revisions(

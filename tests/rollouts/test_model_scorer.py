@@ -15,7 +15,7 @@ from raylm.config.score import ScoreConfig
 from raylm.data.detection.resolve import SourceFile
 from raylm.data.files.readers import RawRow
 from raylm.inference.score import _check_model
-from raylm.inference.score_stage import ScoreStage
+from raylm.inference.score_stage import BatchScorer
 from raylm.objectives.reward_scoring import RewardModel
 from raylm.objectives.roles import make_reward_model_use
 from raylm.rollouts.groups import RolloutGroup
@@ -85,10 +85,10 @@ def test_a_label_gives_its_probability_in_rollouts_and_in_score(problem_type: st
     expected = pytest.approx([float((logits.sigmoid() if problem_type else logits.softmax(0))[1])], abs=1e-4)
     assert rate(tmp_path, [" good"], "LABEL_1") == expected
     config = ScoreConfig(model=str(tmp_path), data="none", label="LABEL_1")
-    stage = ScoreStage(config, _check_model(config), [SourceFile("rows.jsonl")], use_gpu=False)
+    stage = BatchScorer(config, _check_model(config), [SourceFile("rows.jsonl")], use_gpu=False)
     row = json.dumps({"prompt": PROMPT, "completion": " good", "finish_reason": "stop"})
-    _, sequences = stage._tokenize_row(0, RawRow(index=0, line=1, text=row, format="auto"))
-    assert stage._load_model().score(sequences) == expected
+    sequences = stage._tokenize_row(0, RawRow(index=0, line=1, text=row, format="auto"))
+    assert stage._model.score(sequences) == expected
 
 
 def test_messages_are_joined_without_a_template(tmp_path: Path) -> None:
