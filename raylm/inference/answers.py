@@ -11,7 +11,6 @@ from typing import Any
 from typing_extensions import TypedDict  # pydantic needs this one before Python 3.12
 
 from raylm.config.generate import GenerateConfig
-from raylm.data.files.readers import RawRow
 from raylm.data.problems import RowProblem
 from raylm.data.row_json import MAX_DEPTH, SpelledFloat, load_json, read_marks
 
@@ -33,9 +32,8 @@ def load_line(text: str | bytes) -> Any:
     return _DECODER.decode(text if isinstance(text, str) else text.decode())
 
 
-def read_own_values(raw: RawRow) -> Line:
+def read_own_values(text: str) -> Line:
     """Returns a row's values as the user wrote them, even if it's unusable. It has none if it isn't a JSON object."""
-    text = raw.text or ""
     with suppress(ValueError, RecursionError, RowProblem):
         if text.count("[") + text.count("{") > MAX_DEPTH:
             load_json(text)  # refuses a row that's nested too deeply to be written

@@ -7,15 +7,19 @@ comes from another version. That costs one look at the file for every 16 MiB of 
 import itertools
 import json
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import astuple, dataclass
+from dataclasses import asdict, astuple, dataclass
 from functools import cached_property
 from typing import Any, TypedDict
 
 from raylm.data.detection.resolve import SourceFile
-from raylm.data.files.readers import RawRow, read_rows
+from raylm.data.files.cells import Cells, read_cells
+from raylm.data.files.readers import SHEET_SUFFIXES, WORKBOOK_SUFFIXES, RawRow, read_rows
+from raylm.data.files.table_rows import convert_row, dump_row
+from raylm.data.files.workbooks import SheetCell
 from raylm.errors import DataError
+from raylm.inference.answers import Line, read_own_values
 from raylm.inference.fingerprint import read_file_versions
-from raylm.storage.filesystem import format_path
+from raylm.storage.filesystem import format_path, get_suffix
 
 PROMPTS = -1
 """A stand-in file number for typed prompts, which don't come from a file."""
@@ -27,13 +31,24 @@ _ROW_BYTES = 256
 """About the memory that a row takes besides its text."""
 
 
+@dataclass(frozen=True, slots=True)
+class InputRow(RawRow):
+    """A row whose `cells` hold the user's values as JSON, wherever `text` doesn't."""
+
+    cells: str = ""
+
+    def read_values(self) -> Line:
+        """Returns the values that the output keeps."""
+        return read_own_values(self.cells or self.text or "")
+
+
 class RowBatch(TypedDict):
     """Consecutive rows of an input file, from position `start`."""
 
     file: int
     start: int
     rows: list[tuple[Any, ...]]
-    """The fields of each RawRow."""
+    """The fields of each InputRow."""
     num_rows: int
     """The file's number of rows in its last batch, and -1 in the others."""
 
@@ -97,9 +112,11 @@ class BatchReader:
         """
         remaining = self.input.max_rows
         for number in numbers:
-            rows = itertools.islice(self.input.read_rows(number), remaining)
-            checked = rows if number == PROMPTS or remaining == 0 else self._check_rows(rows, self.input.files[number])
-            for batch in split_into_batches(checked, number, self.done.get(number, ()), self.batch_size):
+            rows: Iterator[RawRow] = itertools.islice(self.input.read_rows(number), remaining)
+            if number != PROMPTS and remaining != 0:
+                file = self.input.files[number]
+                rows = self._check_rows(_add_cells(rows, file), file)
+            for batch in split_into_batches(rows, number, self.done.get(number, ()), self.batch_size):
                 yield batch
             if remaining:
                 remaining -= batch["num_rows"]
@@ -147,6 +164,19 @@ def split_into_batches(
     if waiting:
         yield _make_batch(file, position, waiting)
     yield {**_make_batch(file, position, []), "num_rows": position}
+
+
+def _add_cells(rows: Iterator[RawRow], file: SourceFile) -> Iterator[RawRow]:
+    """A workbook's text has its numbers as they're shown, and a CSV row with too many values has no text. Other rows
+    don't need a second reading of their file."""
+    suffix = get_suffix(file.path)
+    numbered_cells = enumerate(read_cells(file.path, file.options))
+    for position, row in enumerate(rows):
+        if suffix in WORKBOOK_SUFFIXES or (suffix in SHEET_SUFFIXES and row.text is None):
+            cells: Cells = next((cells for number, cells in numbered_cells if number == position), {})
+            values = {name: cell.value if isinstance(cell, SheetCell) else cell for name, cell in cells.items()}
+            row = InputRow(**asdict(row), cells=dump_row(convert_row(values)))
+        yield row
 
 
 def _make_batch(file: int, stop: int, rows: Sequence[RawRow]) -> RowBatch:

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 
 from raylm.config.generate import GenerateConfig
 from raylm.data.detection.resolve import SourceFile
-from raylm.data.files.readers import RawRow, format_position
+from raylm.data.files.readers import format_position
 from raylm.data.formats.images import as_content_parts, locate_message_images
 from raylm.data.formats.reasoning import build_completion_fields
 from raylm.data.inspection.convert import choose_output_name
@@ -18,9 +18,9 @@ from raylm.data.problems import RowProblem, as_row_problem
 from raylm.data.prompts import NO_REWARDS, DatasetPrompt, PromptParser, get_row_id, reject_empty_prompt
 from raylm.data.schema import Message
 from raylm.errors import DataError
-from raylm.inference.answers import AnswerReader, Line, ResultBatch, read_own_values
+from raylm.inference.answers import AnswerReader, Line, ResultBatch
 from raylm.inference.backends.protocol import Completion, Engine, Refusal, Request, TokenLogprob, make_row_sampling
-from raylm.inference.batches import PROMPTS, RowBatch
+from raylm.inference.batches import PROMPTS, InputRow, RowBatch
 from raylm.inference.launch import load_backend
 from raylm.inference.stage import Stage
 from raylm.storage.filesystem import format_path, get_basename
@@ -127,7 +127,7 @@ class BatchGenerator:
     def _finish_rows(self, batch: RowBatch) -> Iterator[_PendingRow]:
         file = batch["file"]
         numbered = enumerate(batch["rows"], batch["start"])
-        rows = [self._parse_row(file, position, RawRow(*raw)) for position, raw in numbered]
+        rows = [self._parse_row(file, position, InputRow(*raw)) for position, raw in numbered]
         yield from (row for row in rows if not row.needs_turn)
         while waiting := [row for row in rows if row.needs_turn]:
             yield from (row for row in self._generate_turn(waiting, file) if not row.needs_turn)
@@ -145,7 +145,7 @@ class BatchGenerator:
         results["seconds"] = time.monotonic() - start_time
         return results
 
-    def _parse_row(self, file: int, position: int, raw: RawRow) -> _PendingRow:
+    def _parse_row(self, file: int, position: int, raw: InputRow) -> _PendingRow:
         if file == PROMPTS:
             row = _PendingRow(position, id=position, seed_key=position, location=f"prompt {position}", source_fields={})
         else:
@@ -158,7 +158,8 @@ class BatchGenerator:
                 source_fields={"file": path, "row": raw.index},
             )
         parser = self._parsers[file]
-        loaded = row.columns = read_own_values(raw)
+        values = raw.read_values()
+        loaded = values
         try:
             if raw.text is None:
                 raise RowProblem(raw.problem)
@@ -168,11 +169,14 @@ class BatchGenerator:
         except Exception as error:
             problem = as_row_problem(error)
             row.error = {"error": str(problem), "error_kind": problem.reason.value}
+            row.columns = values
         else:
             row.prompt = prompt
-            row.columns = parser.select_other_columns(row.columns, loaded, prompt)
+            row.columns = parser.select_other_columns(values, loaded, prompt)
         if (own_id := get_row_id(loaded)) is not None:
             row.id = row.seed_key = own_id
+            if "id" not in parser.columns:  # a workbook's number was loaded as its text
+                row.id = own_id if get_row_id(values) is None else values["id"]
         if row.prompt and row.prompt.completion_positions:
             row.history = list(row.prompt.messages[: row.prompt.completion_positions[0]])
         return row

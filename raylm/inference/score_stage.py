@@ -18,8 +18,8 @@ from raylm.data.formats.renaming import rename_columns
 from raylm.data.problems import RowProblem, as_row_problem
 from raylm.data.prompts import parse_completions, reject_empty_prompt
 from raylm.data.schema import build_conversation, format_as_text, parse_messages
-from raylm.inference.answers import Line, ResultBatch, read_own_values
-from raylm.inference.batches import RowBatch
+from raylm.inference.answers import Line, ResultBatch
+from raylm.inference.batches import InputRow, RowBatch
 from raylm.inference.stage import Stage
 
 if TYPE_CHECKING:
@@ -63,8 +63,8 @@ class BatchScorer:
     def score(self, batch: RowBatch) -> ResultBatch:
         """Returns a batch's rows with their scores. Raises ModelError if the model overflows."""
         start_time = time.monotonic()
-        raw_rows = [RawRow(*raw) for raw in batch["rows"]]
-        rows = [(_rename_clashes(read_own_values(raw)), self._tokenize_row(batch["file"], raw)) for raw in raw_rows]
+        raw_rows = [InputRow(*raw) for raw in batch["rows"]]
+        rows = [(_rename_clashes(raw.read_values()), self._tokenize_row(batch["file"], raw)) for raw in raw_rows]
         sequences = [tokens for _, completions in rows if isinstance(completions, list) for tokens in completions]
         scores = iter(self._model.score(sequences))
         lines = []

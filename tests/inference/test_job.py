@@ -21,6 +21,7 @@ from raylm.errors import DataError
 from raylm.inference.batches import PROMPTS, BatchReader, JobInput, split_into_batches
 from tests.data.support import iterate_rows, write_rows
 from tests.inference.backends.scripted_server import Reply, Script, answer, serve_script
+from tests.support.workbooks import build_workbook
 
 NUM_ROWS = 12
 NUMBERS = '"price": 3.10, "sums": [1234567890123456.78, {"huge": 1e400}]'
@@ -146,7 +147,19 @@ def test_values_pass_through_also_for_failed_and_reused_rows(server: Script) -> 
     assert (len(server.requests), read_lines()[2]["missing"]) == (2, [None])
 
 
-def test_cells_have_no_marks(server: Script) -> None:
-    Path("in.csv").write_text("question,note,extra\nWhy?,NULL,x\nHow?,short\n,NULL,y\n")
+def test_a_workbook_keeps_its_numbers(server: Script) -> None:
+    rows = [
+        ["id", "question", "share", "phone"],
+        [(7, "000"), "Why?", (0.12345, "0.0%"), (2125550123, "(000) 000-0000")],
+    ]
+    Path("in.xlsx").write_bytes(build_workbook({"Rows": rows}))
+    generate(server, "in.xlsx")
+    (line,) = read_lines()
+    assert (line["id"], line["share"], line["phone"], "input_id" in line) == (7, 0.12345, 2125550123, False)
+
+
+def test_cells_have_no_marks_and_a_ragged_row_keeps_them(server: Script) -> None:
+    Path("in.csv").write_text("question,note,extra\nWhy?,NULL,x\nHow?,short\n,NULL,y\nWho,me?,z,more\n")
     generate(server, "in.csv")
-    assert [(line["note"], line["extra"]) for line in read_lines()] == [("NULL", "x"), ("short", ""), ("NULL", "y")]
+    kept = [(line["note"], line["extra"]) for line in read_lines()]
+    assert kept == [("NULL", "x"), ("short", ""), ("NULL", "y"), ("me?", "z")]

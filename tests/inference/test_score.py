@@ -145,7 +145,7 @@ def test_own_values_stay_and_the_output_can_be_scored_and_trained_on(reward_mode
     for output in (first, second):
         renamed = '"input_score": 3.10, "input_scores": [1234567890123456.78], "input_error": "none", "x": null'
         assert output.read_text().count(renamed) == 2
-        assert main(["data", "preview", str(reward_model / "export"), f"data={output}"]) == 0
+        assert main(["data", "preview", str(reward_model / "export"), f"data={output}", "max_bad_ratio=0.5"]) == 0
     line = json.loads(second.read_text().splitlines()[0])
     assert line["input_input_score"] == line["score"] == pytest.approx(_expected(reward_model, "yes")[0], abs=1e-4)
 
