@@ -232,13 +232,14 @@ def _find_region(bucket: str) -> str:
 @contextmanager
 def as_os_error() -> Iterator[None]:
     """Converts failures of object storage, Arrow and web servers to OSError, with `describe_io_error` as the message,
-    for code that treats them like a disk's. A URL that can't be used at all raises DataError."""
+    for code that treats them like a disk's. A failed request is a ConnectionError or TimeoutError, unlike damaged
+    content. A URL that can't be used at all raises DataError."""
     try:
         yield
     except StorageError as error:
         if error.__cause__ is None:
             raise DataError(error.where, error.problem, error.remedy) from None
-        raise OSError(describe_io_error(error.__cause__)) from None
+        raise ConnectionError(describe_io_error(error.__cause__)) from None
     except Exception as error:
         import pyarrow as pa
         from aiohttp import ClientError  # slow to import, and local files don't need it

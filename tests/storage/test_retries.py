@@ -17,6 +17,7 @@ import pytest
 import torch
 
 import raylm
+from raylm.data.files.readers import read_rows
 from raylm.data.streaming.window_reader import WindowReader
 from raylm.errors import RunDirError, StorageError
 from raylm.runs.checkpoints.layout import CheckpointMeta, find_checkpoint, find_newest_step, read_meta
@@ -170,6 +171,30 @@ def test_a_read_does_not_continue_in_another_version() -> None:
         file.write_bytes(b"new")
         with inject(lambda number: None if number else "AccessDenied"), pytest.raises(OSError, match="was replaced"):
             stream.read()
+
+
+@pytest.mark.parametrize("name", FORMATS)
+def test_no_failed_request_looks_like_damaged_content(bucket: Any, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(retries, "RETRY_DELAYS_S", ())
+    put(bucket, name, FORMATS[name][0])
+    for first_failure in itertools.count():
+        with inject(lambda number, first=first_failure: "SlowDown" if number >= first else None) as failed:
+            *_, last = read_rows(f"s3://data/{name}")
+        assert last.unread == bool(failed), last.problem
+        if not failed:
+            break
+    assert first_failure >= 2
+
+
+@pytest.mark.parametrize(
+    ("name", "header", "row"), [("a.csv", "text\n", "{}\n"), ("a.jsonl", "", '{{"text": "{}"}}\n')]
+)
+def test_text_is_read_in_large_requests(bucket: Any, name: str, header: str, row: str) -> None:
+    put(bucket, name, (header + row.format("word " * 20_000) * 400).encode())  # 40 MB
+    requests = []
+    with inject(requests.append):
+        assert sum(bool(row.text) for row in read_rows(f"s3://data/{name}")) == 400
+    assert len(requests) <= 10
 
 
 def test_a_large_upload_may_take_long_to_complete(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -8,6 +8,7 @@ import re
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from typing import cast
 
 from raylm.cluster.ray_jobs import suggest_upload
 from raylm.data.problems import RowProblem
@@ -26,7 +27,7 @@ README = "README.md"
 _ABOUT_DATASET = re.compile(r"(^|/)(readme([._-][^/]*)?|licen[cs]e)\.(md|txt)$", re.IGNORECASE)
 _HIDDEN = re.compile(r"(^|/)(\.|~\$|_[^./]*$)")
 """Also matches Excel's lock files, and markers such as _SUCCESS."""
-_DECOMPRESSED_BUFFER_BYTES = 2**20
+_OUTER_BUFFER_BYTES = 2**20
 IMAGE_SUFFIX = re.compile(r"\.(jpe?g|jfif|jp2|png|gif|webp|bmp|tiff?|p[gp]m|heic|avif)\b", re.IGNORECASE)
 _IMAGE_FILE = re.compile(rf".+{IMAGE_SUFFIX.pattern}(\?\S+)?\Z", re.IGNORECASE)
 _EMBEDDED_IMAGE = re.compile(r"data:(image/|;base64,(iVBORw|/9j/|R0lGOD|Qk|SUkq|TU0AK|UklGR.{6}XRUJQ))")
@@ -131,6 +132,6 @@ def open_bytes(path: str) -> io.BufferedReader:
         stream.close()
         raise
     compression = get_compression(path)
-    if not compression:
-        return stream
-    return io.BufferedReader(pa.CompressedInputStream(stream, compression), _DECOMPRESSED_BUFFER_BYTES)
+    # Text is read with `read1`, which bypasses one empty buffer. With a bucket right behind it, that's a request.
+    plain = pa.CompressedInputStream(stream, compression) if compression else cast(io.RawIOBase, stream)
+    return io.BufferedReader(plain, _OUTER_BUFFER_BYTES)
