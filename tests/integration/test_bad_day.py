@@ -24,6 +24,8 @@ from typing import Any
 
 import flask
 import pytest
+import torch
+from transformers import AutoModelForSequenceClassification, AutoTokenizer
 
 from raylm.cli.entry import main
 from raylm.cluster.connection import connect_to_ray
@@ -41,6 +43,9 @@ SETTINGS = (
     "s3://data/in/base max_seq_len=64 global_batch_size=4 training.precision=fp32 training.check_gradients=false "
     "metrics.report_to=[] resume=auto"
 )
+NUM_WIDE_ROWS = 20
+WIDE_ROWS = "data=s3://data/in/wide.jsonl precision=fp32"
+"""A file that takes several requests to read."""
 TRAIN = f"train {SETTINGS} learning_rate=0.01 checkpoint.interval_steps=2"
 
 
@@ -66,6 +71,19 @@ def read_sweep(sweep: str) -> object:
     return ranking, read_losses(f"{sweep}/trials/0000"), read_run(f"{sweep}/trials/0001")
 
 
+def read_lines(output: str) -> object:
+    lines = [json.loads(line) for line in parse_path(f"{output}.jsonl").read_text().splitlines()]
+    assert len(lines) == NUM_WIDE_ROWS
+    return lines
+
+
+def read_evaluation(output: str) -> object:
+    folder = parse_path(output)
+    files = [file for model in folder.glob("*") if model.is_dir() for file in model.glob("*.jsonl")]
+    assert files
+    return {file.name: file.read_text() for file in files}
+
+
 @dataclass(frozen=True)
 class Work:
     """A row of the table.
@@ -74,6 +92,7 @@ class Work:
         command: With `{root}` for the folder or URI that it writes to. Its result is in `{root}/out`.
         moment: Patterns of files that it writes in this order. A lasting fault begins with the last one.
         other_moments: For the faults that need their own, by name.
+        skips: The faults that don't apply to it, by name.
     """
 
     command: str
@@ -81,6 +100,7 @@ class Work:
     moment: tuple[str, ...]
     other_moments: dict[str, tuple[str, ...]] = field(default_factory=dict)
     needs_ray: bool = False
+    skips: tuple[str, ...] = ("lost_input",)
 
 
 WORKS = {
@@ -104,6 +124,7 @@ WORKS = {
         read_run,
         moment=("*/attempts.jsonl", "*/cache/tokens/?*"),  # the feeder's first piece
         needs_ray=True,
+        skips=(),
     ),
     "sweep": Work(
         f"sweep {SETTINGS} data=s3://data/in/rows.jsonl data.eval=s3://data/in/eval.jsonl max_steps=2 "
@@ -111,6 +132,27 @@ WORKS = {
         read_sweep,
         moment=("*/trials/0001/*step-00000002*.safetensors",),  # the winner's checkpoint
         needs_ray=True,
+    ),
+    "generate": Work(
+        f"generate s3://data/in/base {WIDE_ROWS} max_tokens=4 temperature=0 batch_size=1 output={{root}}/out.jsonl",
+        read_lines,
+        moment=("*out.jsonl",),
+        other_moments={"lost_input": ("*/run.json",), "full_disk": ("*/batches-*",)},
+        skips=("second_driver",),
+    ),
+    "score": Work(
+        f"score s3://data/in/reward {WIDE_ROWS} batch_size=1 output={{root}}/out.jsonl",
+        read_lines,
+        moment=("*out.jsonl",),
+        other_moments={"lost_input": ("*/run.json",), "full_disk": ("*/batches-*",)},
+        skips=("second_driver",),
+    ),
+    "evaluate": Work(
+        f"evaluate s3://data/in/base {WIDE_ROWS} max_tokens=4 output={{root}}/out",
+        read_evaluation,
+        moment=("*out/*/*.jsonl*",),
+        other_moments={"lost_input": ()},
+        skips=("second_driver",),
     ),
 }
 
@@ -211,6 +253,19 @@ def expired_credentials(cell: Cell) -> None:
     cell.succeed()
 
 
+def lost_input(cell: Cell) -> None:
+    """The rows' bucket stays busy for longer than raylm waits, but answers the request for a file's start."""
+
+    def refuse() -> str | None:
+        is_later_part = re.match("bytes=[1-9]", flask.request.headers.get("Range", ""))
+        is_rows = flask.request.path.startswith("/data/in/") and ".jsonl" in flask.request.path
+        return "SlowDown" if cell.has_reached() and is_rows and is_later_part else None
+
+    with inject(refuse):
+        cell.fail("SLOW_DOWN")
+    cell.succeed()
+
+
 def cut_upload(cell: Cell) -> None:
     """Half of a file is stored, and the command can't clean up, as if its node were lost."""
     halves: list[tuple[str, bytes]] = []
@@ -233,6 +288,7 @@ def cut_upload(cell: Cell) -> None:
 
 def full_disk(cell: Cell) -> None:
     cell.root = str(cell.folder / "disk")
+    Path(cell.root).mkdir()
     cell.day.fill_disk(Path(cell.root), cell.moment)
     cell.fail("No space left on device")
     assert cell.day.has_full_disk
@@ -270,7 +326,7 @@ def second_driver(cell: Cell) -> None:
     assert list_results().items() >= results.items()
 
 
-FAULTS = (busy, outage, expired_credentials, cut_upload, full_disk, second_driver)
+FAULTS = (busy, outage, expired_credentials, lost_input, cut_upload, full_disk, second_driver)
 
 
 @pytest.fixture(scope="module")
@@ -307,6 +363,17 @@ def inputs(work: Work, bucket: Any, trained_run: dict[str, bytes], tiny_model_di
     write_mix(folder, 80)
     (folder / "rows.jsonl").write_text(format_rows(range(16)))
     (folder / "eval.jsonl").write_text(format_rows(range(16, 20)))
+    if WIDE_ROWS in work.command:
+        rows = (
+            {"prompt": f"question {n}", "completion": "yes " * n + "no", "note": "x" * 2**19}
+            for n in range(NUM_WIDE_ROWS)
+        )
+        (folder / "wide.jsonl").write_text("".join(f"{json.dumps(row)}\n" for row in rows))
+    if work is WORKS["score"]:
+        torch.manual_seed(0)
+        model = AutoModelForSequenceClassification.from_pretrained(tiny_model_dir, num_labels=1)
+        model.save_pretrained(folder / "reward")
+        AutoTokenizer.from_pretrained(tiny_model_dir).save_pretrained(folder / "reward")
     upload(folder, "s3://data/in")
     upload(tiny_model_dir, "s3://data/in/base")
     if work is not WORKS["export"]:
@@ -321,8 +388,10 @@ def inputs(work: Work, bucket: Any, trained_run: dict[str, bytes], tiny_model_di
 
 def list_cells() -> Iterator[object]:
     for (name, work), fault in itertools.product(WORKS.items(), FAULTS):
-        suite = pytest.mark.slow if work.needs_ray or fault is second_driver else pytest.mark.integration
-        yield pytest.param(work, fault, id=f"{name}-{fault.__name__}", marks=suite)
+        is_variant = WIDE_ROWS in work.command and (name, fault) != ("generate", lost_input)
+        suite = pytest.mark.slow if work.needs_ray or fault is second_driver or is_variant else pytest.mark.integration
+        if fault.__name__ not in work.skips:
+            yield pytest.param(work, fault, id=f"{name}-{fault.__name__}", marks=suite)
 
 
 @pytest.mark.usefixtures("day_folder", "inputs")
@@ -344,6 +413,7 @@ def test_a_command_ends_as_it_would_undisturbed(
     monkeypatch.setenv("HF_HOME", str(tmp_path / "earlier"))
     if work.command not in undisturbed:
         good_day = Cell(work, (), day, bucket, tmp_path, capsys, root=str(tmp_path / "undisturbed"))
+        Path(good_day.root).mkdir()
         good_day.succeed()
         undisturbed[work.command] = good_day.read_result()
 
