@@ -3,7 +3,6 @@
 import gzip
 import io
 import itertools
-import json
 import tempfile
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
@@ -15,8 +14,10 @@ import pyarrow as pa
 from raylm.data.detection.resolve import SourceFile
 from raylm.data.files.columns import choose_schema, convert_part
 from raylm.data.files.readers import read_rows
+from raylm.data.row_json import dump_json
 from raylm.errors import DataError
 from raylm.inference import excel
+from raylm.inference.answers import load_line
 from raylm.inference.tables import JoinedRows, Table
 from raylm.storage.filesystem import BUFFER_BYTES, format_path, get_scheme
 from raylm.storage.locations import parse_location
@@ -87,7 +88,7 @@ def write_output(path: Path, rows: Iterable[dict[str, Any]]) -> None:
     ):
         for row in rows:
             # JSON can contain half of a surrogate pair, UTF-8 cannot.
-            file.write(f"{json.dumps(row, ensure_ascii=False)}\n".encode(errors="replace"))
+            file.write(f"{dump_json(row)}\n".encode(errors="replace"))
 
 
 def write_table(path: Path, rows: JoinedRows) -> None:
@@ -148,4 +149,4 @@ def read_output_rows(path: AnyPath) -> Iterator[dict[str, Any]]:
     """Yields the lines of an output."""
     path = locate_lines(path)
     with io.BufferedReader(parse_location(to_location(path)).open(), BUFFER_BYTES) as file:
-        yield from map(json.loads, gzip.GzipFile(fileobj=file) if path.name.endswith(".gz") else file)
+        yield from map(load_line, gzip.GzipFile(fileobj=file) if path.name.endswith(".gz") else file)

@@ -177,8 +177,8 @@ def _needs_template(instance: Mapping[str, Any], prompt: str) -> bool:
 def find_content(row: ParsedRow, instance: Mapping[str, Any], may_omit: MayOmit | None = None) -> list[str]:
     """Returns the unused columns that have content which the parsed row lacks. It's slow, so use it on samples only."""
     ignored = set(row.ignored_columns)
-    if "error_kind" in instance:  # `error` says why raylm generate or score failed
-        ignored.discard("error")
+    if any(name.replace("input_", "") == "error_kind" for name in instance):  # raylm generate or score once failed
+        ignored -= {name for name in ignored if name.replace("input_", "") == "error"}
     unused = {as_utf8(name): value for name, value in instance.items() if as_utf8(name) in ignored}
     if not unused or row.kind == "tokens":  # the other columns are the texts that were tokenized
         return []
