@@ -174,6 +174,10 @@ class EngineLoraError(ModelError):
     """vLLM can't run the model with an adapter."""
 
 
+class EngineStartError(ModelError):
+    """An offline vLLM engine has failed before its first answer, and not for lack of memory."""
+
+
 class MissingVllmError(ModelError):
     """The model needs vLLM, which isn't installed."""
 

@@ -9,6 +9,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager
 from typing import TYPE_CHECKING, Any, NoReturn, Protocol
 
+from raylm.engines.shared_memory import detach_resource_tracker
 from raylm.engines.versions import NEWER_UNSAFE_ROUTES, import_cli_args
 from raylm.errors import ServingError
 
@@ -56,6 +57,7 @@ def open_engine(server_args: Namespace) -> "AbstractAsyncContextManager[AsyncLLM
     """Returns a context manager that starts an engine the way `vllm serve` does and shuts it down on exit."""
     from vllm.entrypoints.launchers.api_server.entry import build_async_engine_client
 
+    detach_resource_tracker()
     return build_async_engine_client(server_args)
 
 

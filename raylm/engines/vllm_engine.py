@@ -14,18 +14,20 @@ from raylm.config.engine import DTYPES
 from raylm.config.inference import InferenceConfig
 from raylm.config.shared import ModelConfig, RopeConfig
 from raylm.engines.defaults import prepare_engine
-from raylm.engines.fp32_support import FP32_NAMES, check_fp32_support, has_4bit_weights
+from raylm.engines.fp32_support import FP32_NAMES, check_fp32_support, has_4bit_weights, has_latent_attention
 from raylm.engines.installation import explain_missing_vllm
 from raylm.engines.precision import choose_inference_precision
+from raylm.engines.shared_memory import detach_resource_tracker
 from raylm.engines.tokenizer import make_tokenizer_options
 from raylm.engines.tool_parsers import find_tokenizer_folder
-from raylm.engines.vllm_errors import explain_start_error, find_start_error
+from raylm.engines.vllm_errors import USE_TRANSFORMERS, explain_start_error, find_start_error
 from raylm.errors import ConfigError, MissingVllmError, ModelError, suggest_name
 from raylm.models.files.download import ONLY_PICKLE
 from raylm.models.files.hub_snapshot import has_only_pickles, is_hub_id, list_snapshot
 from raylm.models.files.opened import ModelFiles, open_model
 from raylm.models.lora.files import check_cpu_lora_support, round_up_lora_rank
 from raylm.models.rope import build_rope_overrides
+from raylm.models.sizes import list_head_dims
 from raylm.models.tokenizer import load_tokenizer
 from raylm.models.versions import explain_unknown_type
 from raylm.utils.sockets import shorten_for_socket
@@ -41,6 +43,8 @@ logger = logging.getLogger(__name__)
 CPU_LORA_WORKER_EXTENSION = "raylm.engines.patches.cpu_lora.CpuLoraWorkerExtension"
 _WITHOUT_TORCHVISION = ("idefics3", "paligemma", "blip-2", "clip", "siglip")
 """The few vision model types for which Pillow is enough."""
+_CPU_HEAD_SIZES = {32, 48, 64, 80, 96, 112, 128, 160, 192, 224, 256, 512}
+"""The sizes that vLLM's CPU attention is compiled for. Its own `get_supported_head_sizes` leaves out 48."""
 
 
 def make_engine_environment(kv_cache_gib: float, engine: Mapping[str, Any], *, use_gpu: bool) -> dict[str, str]:
@@ -135,6 +139,21 @@ def check_cpu_kernels(files: ModelFiles) -> None:
         raise ModelError(model, "needs a CPU with AMX, which this one lacks.", "Use a GPU, or the model in bf16.")
     if "int-quantized" in formats and cpu_lacks("vnni"):
         logger.warning("%s: without VNNI, 8-bit inference is slow and less accurate. Use the original model.", model)
+
+
+def check_cpu_head_sizes(source: ModelConfig) -> None:
+    """Raises ModelError if vLLM's CPU attention has no kernel for a model. vLLM only notices at the first request."""
+    from raylm.models.load import load_model_config  # imports PyTorch
+
+    if has_latent_attention(open_model(source.path, source.revision).config):  # it has other kernels
+        return
+    try:
+        config = load_model_config(source)
+    except ModelError:  # only vLLM knows the architecture
+        return
+    if unsupported := set(list_head_dims(config)) - _CPU_HEAD_SIZES:
+        problem = f"has attention heads of size {min(unsupported)}, which vLLM doesn't support on CPUs."
+        raise ModelError(source.path, problem, USE_TRANSFORMERS)
 
 
 def cpu_lacks(instructions: str) -> bool:
@@ -275,6 +294,7 @@ def load_engine(
         if options.get("enable_lora"):
             check_cpu_lora_support(folder, revision)
     shorten_socket_paths()
+    detach_resource_tracker()
 
     from vllm import LLM, AsyncEngineArgs, AsyncLLMEngine, EngineArgs
 

@@ -1,10 +1,21 @@
 """Creates and recognizes exceptions that vLLM doesn't export."""
 
 import re
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
-from raylm.errors import EngineLoraError, EngineMemoryError, ModelError
+from raylm.errors import (
+    EngineLoraError,
+    EngineMemoryError,
+    EngineStartError,
+    ModelError,
+    RaylmError,
+    explain_non_finite,
+    first_line,
+)
 
+USE_TRANSFORMERS = "Set backend=transformers, and remove any settings that need vLLM."
 _ENGINE_ERROR = re.compile(r"^\((?:EngineCore|Worker)[^)]*\) ERROR [^\]]*\] ([\w.]*(?:Error|Exception)\b.*)$", re.M)
 
 
@@ -48,10 +59,25 @@ def explain_start_error(model: str, reason: str) -> ModelError:
     """Returns the error for an engine that didn't start. Only vLLM's message tells the reasons apart."""
     if "support LoRA" in reason:
         return EngineLoraError(model, f"vLLM cannot load it: {reason}")
-    if "memory" in reason.lower():
+    if re.search("(?i)memory|bad_alloc|alloc_failed", reason):
         problem, separator, advice = reason.partition(" Try ")
         return EngineMemoryError(model, f"vLLM cannot load it: {problem}", f"{separator}{advice}".lstrip())
     return ModelError(model, f"vLLM cannot load it: {reason}")
+
+
+@contextmanager
+def explain_offline_start(model: str) -> Iterator[None]:
+    """Turns an offline engine's failure to start into EngineStartError, unless memory or a setting is at fault."""
+    try:
+        yield
+    except Exception as error:  # each architecture fails in its own way
+        if is_about_nan_logits(error):
+            raise explain_non_finite(model, "fp16", "precision=fp32") from None
+        reason = f"{type(error).__name__}: {first_line(error)}"
+        explained = error if isinstance(error, RaylmError) else explain_start_error(model, reason)
+        if isinstance(explained, EngineMemoryError) or not isinstance(explained, ModelError):
+            raise explained from None
+        raise EngineStartError(explained.where, explained.problem, explained.remedy or USE_TRANSFORMERS) from error
 
 
 def read_engine_output(descriptor: int) -> str:

@@ -11,6 +11,7 @@ from raylm.engines.lora_support import check_vllm_lora_support
 from raylm.engines.precision import warn_if_harmful
 from raylm.engines.speculative import make_speculation_options
 from raylm.engines.vllm_engine import (
+    check_cpu_head_sizes,
     check_cpu_kernels,
     check_hub_weights,
     check_vllm,
@@ -76,6 +77,8 @@ def check_vllm_support(config: InferenceConfig, *, is_here: bool) -> None:
         check_vllm(config.model, config.revision)
         if not config.use_gpu:
             check_cpu_kernels(model)
+    if not config.use_gpu:
+        check_cpu_head_sizes(config.source)
 
 
 def check_template(config: InferenceConfig) -> None:

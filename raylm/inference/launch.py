@@ -18,11 +18,11 @@ from raylm.config.inference import InferenceConfig
 from raylm.config.score import ScoreConfig
 from raylm.engines.precision import SHORT_NAMES
 from raylm.engines.vllm_engine import make_engine_environment
-from raylm.errors import ModelError
+from raylm.errors import EngineStartError, ModelError
 from raylm.inference.backends.protocol import Completion, Engine, Refusal, Reply, Request
 from raylm.inference.backends.vllm_backend import VllmBackend, start_vllm
 from raylm.inference.backends.vllm_process import VllmProcess
-from raylm.inference.plan import EnginePlan
+from raylm.inference.plan import EnginePlan, fall_back
 from raylm.inference.sharing import can_share_engine
 from raylm.utils.cores import count_cores, read_requested_threads
 
@@ -40,10 +40,10 @@ class EngineSlot:
         self._held: _HeldEngine | None = None
 
     def load(self, plan: EnginePlan, *, key_setting: str = "api_key_env") -> Engine:
-        """Returns the engine for a model. The previous one is no longer usable. See `open_engine` for errors."""
+        """Returns the engine for a model, always on its planned backend. The previous one is no longer usable."""
         if self._held is None or not self._held.switch_to(plan):
             self.close()
-            engine = self._stack.enter_context(open_engine(plan, key_setting=key_setting))
+            engine = self._stack.enter_context(open_engine(plan, key_setting=key_setting, may_fall_back=False))
             self._held = _HeldEngine(engine, first=plan, current=plan)
         return self._held.engine
 
@@ -78,24 +78,23 @@ class _HeldEngine:
 
 
 @contextmanager
-def open_engine(plan: EnginePlan, *, key_setting: str = "api_key_env") -> Iterator[Engine]:
+def open_engine(plan: EnginePlan, *, key_setting: str = "api_key_env", may_fall_back: bool = True) -> Iterator[Engine]:
     """Loads a model or connects to its server, for the duration of the block.
+
+    Args:
+        may_fall_back: False if the caller needs to know the backend, and calls `fall_back` itself.
 
     Raises:
         RaylmError: The model can't be loaded, or its server or cluster can't be reached.
     """
-    config = plan.config
-    log_loading(plan)
-    if plan.uses_ray:
-        with connect_to_ray(config.cluster_address, num_cpus=count_local_cpus(config)) as ray:
-            actor_class = ray.remote(**make_actor_options(config))(_EngineActor)
-            with closing(_RemoteEngine([actor_class.remote() for _ in range(config.num_replicas)])) as remote:
-                remote.load(config)
-                yield remote
-    else:
-        engine = _start_vllm_here(plan) if config.backend == "vllm" else load_backend(config, key_setting=key_setting)
-        with closing(engine):
-            yield engine
+    with ExitStack() as stack:
+        try:
+            engine = stack.enter_context(_start_engine(plan, key_setting))
+        except EngineStartError as error:
+            if not may_fall_back:
+                raise
+            engine = stack.enter_context(_start_engine(fall_back([plan], error)[0], key_setting))
+        yield engine
 
 
 def load_backend(config: InferenceConfig, *, key_setting: str = "api_key_env") -> Engine:
@@ -178,14 +177,22 @@ def _count_gpus(config: InferenceConfig | ScoreConfig) -> int:
     return count_engine_gpus(config.engine) if isinstance(config, InferenceConfig) else 1
 
 
-def _start_vllm_here(plan: EnginePlan) -> Engine:
-    try:
-        return VllmProcess(plan.config, _make_local_environment(plan.config))
-    except ModelError as error:
-        if not plan.may_use_transformers:
-            raise
-        logger.warning("%s: %s Using backend=transformers, which is slower.", error.where, error.problem)
-    return load_backend(plan.config.replace({"backend": "transformers"}))
+@contextmanager
+def _start_engine(plan: EnginePlan, key_setting: str) -> Iterator[Engine]:
+    config = plan.config
+    log_loading(plan)
+    if plan.uses_ray:
+        with connect_to_ray(config.cluster_address, num_cpus=count_local_cpus(config)) as ray:
+            actor_class = ray.remote(**make_actor_options(config))(_EngineActor)
+            with closing(_RemoteEngine([actor_class.remote() for _ in range(config.num_replicas)])) as remote:
+                remote.load(config)
+                yield remote
+    elif config.backend == "vllm":
+        with closing(VllmProcess(config, _make_local_environment(config))) as process:
+            yield process
+    else:
+        with closing(load_backend(config, key_setting=key_setting)) as engine:
+            yield engine
 
 
 def _make_local_environment(config: InferenceConfig) -> dict[str, str]:

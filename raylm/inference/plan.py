@@ -1,5 +1,6 @@
 """Decides how a command runs its models: which files, on which backend, and where. Nothing is loaded yet."""
 
+import logging
 from collections.abc import Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass, replace
@@ -17,7 +18,7 @@ from raylm.data.templates.resolve import PLAIN
 from raylm.engines.footprint import ModelFootprint, read_footprint
 from raylm.engines.installation import explain_missing_vllm
 from raylm.engines.speculative import make_draft_path_absolute
-from raylm.errors import ConfigError, ModelError
+from raylm.errors import ConfigError, EngineStartError, ModelError
 from raylm.inference.backends.server_backend import select_body_options
 from raylm.inference.checks import check_engine, check_vllm_support
 from raylm.inference.fit import explain_need_for_transformers, explain_need_for_vllm, fit_models, fit_to_vllm
@@ -33,6 +34,8 @@ from raylm.runs.resolve import resolve_model, resolve_models
 from raylm.storage.absolute_paths import make_yaml_absolute
 from raylm.storage.paths import to_location
 from raylm.utils.formatting import quote_argument
+
+logger = logging.getLogger(__name__)
 
 MAX_SMALL_REQUESTS = 64
 """Transformers runs this many in one batch."""
@@ -100,11 +103,6 @@ class EnginePlan:
         files = self.config.adapter or self.config.model
         return find_record(files, self.config.revision) if self.model else ExportRecord()
 
-    @property
-    def may_use_transformers(self) -> bool:
-        """Whether vLLM was only chosen for its speed, on a CPU, where it runs fewer models than Transformers."""
-        return self.backend_reason == _IS_LARGE and not self.config.use_gpu
-
     def use_prompt(self, config: InferenceConfig) -> "EnginePlan":
         """Returns the plan with another config's system prompt, template and variables."""
         settings = config.model_dump(include={"system", "fallback_template", "chat_template_kwargs"})
@@ -130,6 +128,17 @@ def complete_plans(located: Sequence[EnginePlan], load: GenerationLoad) -> list[
     with hold_models(open_model(plan.config.model) for plan in local):
         plans = iter(_plan_local_models(local, load) if local else ())
     return [next(plans) if plan.model else plan for plan in located]
+
+
+def fall_back(plans: Sequence[EnginePlan], error: EngineStartError) -> list[EnginePlan]:
+    """Moves all of a command's local models to Transformers. Raises `error` unless vLLM was only chosen for speed."""
+    if any(plan.backend_reason != _IS_LARGE or plan.config.engine for plan in plans if plan.model):  # a split needs it
+        raise error
+    logger.warning("%s: %s Using backend=transformers, which is slower.", error.where, error.problem)
+    change = {"backend": "transformers"}
+    return [
+        replace(plan, config=plan.config.replace(change), backend_reason="") if plan.model else plan for plan in plans
+    ]
 
 
 def check_settings_apply(config: InferenceConfig, allowed: Sequence[str] = ()) -> None:

@@ -27,7 +27,7 @@ MODELS = {
 TWO_GPUS = {"tensor_parallel_size": 2}
 
 
-class ReachedStartError(Exception):
+class ReachedStartError(BaseException):
     """Carries the arguments with which vLLM was about to start."""
 
 

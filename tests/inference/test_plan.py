@@ -1,9 +1,10 @@
 """Which backend a job gets, and which files it loads."""
 
 import json
-import shutil
 import sys
 import tempfile
+from contextlib import nullcontext
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -42,9 +43,9 @@ def plan(model: Path, load: GenerationLoad, **settings: Any) -> EnginePlan:
     ],
 )
 def test_the_backend_suits_the_job(
-    tiny_model_dir: Path, load: GenerationLoad, settings: dict[str, Any], backend: str, uses_ray: bool
+    asked_model_dir: Path, load: GenerationLoad, settings: dict[str, Any], backend: str, uses_ray: bool
 ) -> None:
-    planned = plan(tiny_model_dir, load, **settings)
+    planned = plan(asked_model_dir, load, **settings)
     assert (planned.config.backend, planned.uses_ray) == (backend, uses_ray)
 
 
@@ -71,28 +72,53 @@ def test_a_few_long_answers_are_much_work_for_a_cpu(
     assert load.is_small(config) == is_small
 
 
-def test_without_vllm_a_large_job_uses_transformers(tiny_model_dir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_without_vllm_a_large_job_uses_transformers(asked_model_dir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raylm.inference.plan.explain_missing_vllm", lambda: "It isn't installed.")
-    assert plan(tiny_model_dir, LARGE).config.backend == "transformers"
+    assert plan(asked_model_dir, LARGE).config.backend == "transformers"
 
 
 @pytest.mark.needs_vllm
-def test_a_model_that_vllm_fails_on_runs_on_transformers(
-    tiny_model_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+def test_heads_that_vllm_has_no_cpu_kernel_for_are_known_before_it_starts(tiny_model_dir: Path) -> None:
+    assert plan(tiny_model_dir, LARGE).config.backend == "transformers"
+    with pytest.raises(ModelError, match="heads of size 8"):
+        plan(tiny_model_dir, LARGE, backend="vllm")
+
+
+@pytest.mark.needs_vllm
+@pytest.mark.parametrize(
+    ("signal_name", "load", "settings", "falls_back"),
+    [
+        ("ILL", LARGE, {}, True),
+        ("KILL", LARGE, {}, False),  # as the kernel does when memory runs out
+        ("ILL", LARGE, {"backend": "vllm"}, False),
+        ("ILL", LARGE, {"engine": {"max_num_seqs": 4}}, False),
+        ("ILL", replace(LARGE, vllm_setting="logprobs"), {}, False),
+    ],
+)
+def test_transformers_takes_over_only_if_vllm_was_optional_and_had_enough_memory(
+    asked_model_dir: Path,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    signal_name: str,
+    load: GenerationLoad,
+    settings: dict[str, Any],
+    falls_back: bool,
 ) -> None:
-    monkeypatch.setattr(sys, "executable", shutil.which("false"))
+    planned = plan(asked_model_dir, load, **settings)
+    python = tmp_path / "python"
+    python.write_text(f"#!/bin/sh\nulimit -c 0\nkill -{signal_name} $$\n")
+    python.chmod(0o755)
+    monkeypatch.setattr(sys, "executable", str(python))
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))  # for the log
-    with open_engine(plan(tiny_model_dir, LARGE)) as engine:
+    with nullcontext() if falls_back else pytest.raises(ModelError), open_engine(planned) as engine:
         assert isinstance(engine, TransformersBackend)
-    with pytest.raises(ModelError, match="engine died"), open_engine(plan(tiny_model_dir, LARGE, backend="vllm")):
-        pass
 
 
-def test_both_sides_get_the_backend_that_one_of_them_needs(tiny_model_dir: Path, tmp_path: Path) -> None:
-    adapter = build_adapter(tmp_path / "dora", tiny_model_dir, seed=0, use_dora=True)
-    base, tuned = plan_engines([InferenceConfig(model=str(name)) for name in (tiny_model_dir, adapter)], LARGE)
+def test_both_sides_get_the_backend_that_one_of_them_needs(asked_model_dir: Path, tmp_path: Path) -> None:
+    adapter = build_adapter(tmp_path / "dora", asked_model_dir, seed=0, use_dora=True)
+    base, tuned = plan_engines([InferenceConfig(model=str(name)) for name in (asked_model_dir, adapter)], LARGE)
     assert base.config.backend == tuned.config.backend == "transformers"
-    assert (tuned.config.model, tuned.config.adapter) == (str(tiny_model_dir), str(adapter))
+    assert (tuned.config.model, tuned.config.adapter) == (str(asked_model_dir), str(adapter))
 
 
 def test_a_setting_that_the_backend_would_ignore_is_refused(tiny_model_dir: Path) -> None:
@@ -104,3 +130,14 @@ def test_a_setting_that_the_backend_would_ignore_is_refused(tiny_model_dir: Path
             check_settings_apply(InferenceConfig.model_validate({"model": model, name: value}))
         assert raised.value.where == name
     check_settings_apply(InferenceConfig(model="http://host#m", concurrency=2, template="none"))
+
+
+@pytest.mark.slow
+@pytest.mark.needs_vllm
+def test_a_kernel_that_only_fails_on_a_request_is_found_at_the_start(
+    tiny_model_dir: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr("raylm.inference.checks.check_cpu_head_sizes", lambda _: None)
+    with open_engine(plan(tiny_model_dir, LARGE, kv_cache_gib=1)) as engine:
+        assert isinstance(engine, TransformersBackend)
+    assert "head_dim=8" in caplog.text

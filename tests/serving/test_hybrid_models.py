@@ -34,8 +34,10 @@ FAMILIES = {
     "qwen3_next": {"layer_types": ["linear_attention", "full_attention"], **LINEAR, **EXPERTS}
     | {"linear_num_key_heads": 2, "linear_num_value_heads": 2},
 }
-PROMPTS = ([7], [5, 9, 31, 40, 77, 12], [9])
-"""A one-token prompt also follows a longer one, whose recurrent state it must not inherit."""
+LONG = list(range(5, 305))
+PROMPTS = ([7], [5, 9, 31, 40, 77, 12], [9], LONG, [*LONG, 12])
+"""A one-token prompt also follows a longer one, whose recurrent state it must not inherit. `LONG` spans several cache
+blocks, and the last prompt continues from its cached state."""
 
 
 def _build(family: str, folder: Path) -> Path:

@@ -1,4 +1,4 @@
-"""Six fixes for vLLM 0.32's CPU engine. Its workers import this module before they load the model.
+"""Seven fixes for vLLM 0.32's CPU engine. Its workers import this module before they load the model.
 
 vLLM uses Intel's matrix unit (AMX) for bfloat16 if the CPU has it. Linux enables AMX only for a process that
 requests it; other processes die of an illegal instruction. oneDNN requests it for its first large matrix product, but
@@ -23,7 +23,11 @@ The kernel for rotary embeddings assumes that a token's heads are in one row. LF
 so the wrong vectors are rotated, and the model answers poorly without an error (vllm/_custom_ops.py,
 `rotary_embedding`).
 
-Remove a fix when vLLM passes its part of tests/engines/patches/test_cpu.py without it.
+Mamba 2 layers, as in Granite 4 and Falcon H1, promise the prefix cache their state from the middle of a step. The CPU
+kernel only returns the last state, so a prompt longer than a cache block stops the engine. Without that promise, vLLM
+ends the step at the block's border (vllm/model_executor/layers/mamba/mamba_mixer2.py, `get_kv_cache_spec`).
+
+Remove a fix when vLLM passes tests/engines/patches/test_cpu.py and tests/serving/test_hybrid_models.py without it.
 """
 
 from collections.abc import Callable
@@ -138,6 +142,8 @@ def _apply_patches() -> None:
     if has_vllm_0_36():  # it no longer has the modules below
         return
     from vllm.model_executor.kernels.linear.scaled_mm import cpu as int8_kernels
+    from vllm.model_executor.layers.mamba.abstract import MambaBase
+    from vllm.model_executor.layers.mamba.mamba_mixer2 import MambaMixer2
     from vllm.v1.sample import rejection_sampler
     from vllm.v1.worker.cpu_model_runner import CPUModelRunner
     from vllm.v1.worker.gpu_model_runner import GPUModelRunner
@@ -146,6 +152,7 @@ def _apply_patches() -> None:
     rejection_sampler.apply_top_k_top_p = skip_empty_logits(rejection_sampler.apply_top_k_top_p)
     CPUModelRunner.sample_tokens = skip_discarded_draws(GPUModelRunner.sample_tokens)
     int8_kernels.check_cpu_sgl_kernel = exclude_float32(int8_kernels.check_cpu_sgl_kernel)
+    MambaMixer2.get_kv_cache_spec = MambaBase.get_kv_cache_spec
     patch_linear_attention()
 
 

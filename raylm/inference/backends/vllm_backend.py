@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 from raylm.config.inference import InferenceConfig
 from raylm.engines.speculative import fetch_draft, make_speculation_options
 from raylm.engines.vllm_engine import load_engine, make_model_options, make_sampling_params
-from raylm.engines.vllm_errors import is_about_nan_logits
+from raylm.engines.vllm_errors import explain_offline_start, is_about_nan_logits
 from raylm.errors import DataError, ModelError, RaylmError, explain_non_finite, first_line
 from raylm.inference.backends.codec import EncodedPrompt, TextCodec
 from raylm.inference.backends.protocol import Completion, Refusal, Reply, Request, TokenLogprob
@@ -153,7 +153,8 @@ def start_vllm(config: InferenceConfig) -> EngineLoop:
 
     Raises:
         ConfigError: vLLM doesn't know an `engine` argument.
-        ModelError: vLLM isn't installed, or can't load the model.
+        EngineMemoryError: The model and its KV cache don't fit.
+        EngineStartError: vLLM can't run the model for another reason.
     """
     use_gpu = config.use_gpu is True
     files = str(open_model(config.model, config.revision).fetch())
@@ -173,13 +174,15 @@ def start_vllm(config: InferenceConfig) -> EngineLoop:
         use_gpu=use_gpu,
         options=make_model_options(config.source, options | config.engine),
     )
-    if not adapter:
-        return EngineLoop(lambda: load().llm_engine)
     with TemporaryDirectory(prefix="raylm-adapter-") as scratch:
-        translated = translate_for_vllm(Path(adapter), Path(scratch), read_linear_shapes(files))
-        loop = EngineLoop(lambda: load().llm_engine, str(translated))
-    # The plan can't check a Hub model that hasn't been downloaded.
-    check_adapter_base(Path(adapter), sample_base(config.model, config.revision), adapter)
+        translated = adapter and str(translate_for_vllm(Path(adapter), Path(scratch), read_linear_shapes(files)))
+        with explain_offline_start(config.model):
+            loop = EngineLoop(lambda: load().llm_engine, translated)
+            if not use_gpu:  # there, vLLM starts without trying its kernels
+                trial = Submission({"prompt_token_ids": [0, 0]}, make_sampling_params({"max_tokens": 1}, {}))
+                list(loop.run({0: trial}))
+    if adapter:  # the plan can't check a Hub model that hasn't been downloaded
+        check_adapter_base(Path(adapter), sample_base(config.model, config.revision), adapter)
     return loop
 
 

@@ -2,6 +2,9 @@
 
 vLLM can't share a process: it reads its environment variables at import, and only gives its memory back by exiting.
 Each call has a socket of its own, so calls from several threads run at once, and closing one aborts its requests.
+
+vLLM's `AsyncLLM` is no substitute. On CPUs, or once CUDA is initialized, its process imports vLLM a second time and
+runs the user's script again, unless that has a `__main__` guard. It also outlives a parent that's killed.
 """
 
 import os
@@ -21,7 +24,8 @@ from typing import Any, Literal
 
 from raylm.config.inference import InferenceConfig
 from raylm.engines.vllm_engine import import_vllm
-from raylm.errors import ModelError, RaylmError
+from raylm.engines.vllm_errors import USE_TRANSFORMERS
+from raylm.errors import EngineStartError, ModelError, RaylmError
 from raylm.inference.backends.protocol import Completion, Refusal, Reply, Request
 from raylm.inference.backends.vllm_backend import VllmBackend, start_vllm
 from raylm.utils.garbage import freeze_imports
@@ -54,6 +58,8 @@ class VllmProcess:
             list(self._call("load", config))
         except BaseException:
             self.close()
+            if self._process.returncode == -signal.SIGILL:
+                raise EngineStartError(self._model, "vLLM can't run it on this CPU.", USE_TRANSFORMERS) from None
             raise
 
     def switch_model(self, config: InferenceConfig) -> None:
