@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 from raylm.cluster.connection import connect_when_needed
 from raylm.config.evaluation import ComparisonConfig, EvaluateConfig
 from raylm.data.dataset import Use, open_dataset
-from raylm.errors import ConfigError
+from raylm.errors import ConfigError, EngineStartError
 from raylm.evaluation.comparison.gate import Check, check_margins, check_results
 from raylm.evaluation.comparison.report import TaskResult, Unused, find_unused, summarize_results
 from raylm.evaluation.comparison.statistics import METRICS, check_metrics
@@ -27,6 +27,7 @@ from raylm.evaluation.measuring.candidates import (
     inspect_model,
     limit_answers,
     locate_models,
+    move_to_transformers,
     plan_candidates,
     share_prompts,
 )
@@ -154,7 +155,11 @@ def run_evaluation(explicit: EvaluateConfig) -> EvaluationResult:
     # Compute what isn't cached, one model at a time.
     num_cpus = max(count_local_cpus(config), count_local_cpus(config.judge or config))
     with open_cache(explicit) as cache, connect_when_needed(config.cluster_address, num_cpus=num_cpus):
-        results = measure_models(config, candidates, jobs, cache)
+        try:
+            results = measure_models(config, candidates, jobs, cache)
+        except EngineStartError as error:
+            candidates = move_to_transformers(candidates, error)
+            results = measure_models(config, candidates, jobs, cache)
         if judge:
             judge.add_wins(results[0], results[1], cache)
         results[-1] = mark_choosing_rows(config, plans[-1].model, results[-1])

@@ -16,7 +16,7 @@ from raylm.data.tokenization.source import TokenizerSource
 from raylm.engines.vllm_engine import (
     load_rope_overrides,
 )
-from raylm.errors import ConfigError
+from raylm.errors import ConfigError, EngineStartError
 from raylm.inference.answers import AnswerReader
 from raylm.inference.backends.client import get_concurrency, identify_served_model, strip_url_secrets
 from raylm.inference.batches import JobInput
@@ -33,6 +33,7 @@ from raylm.inference.plan import (
     GenerationLoad,
     check_settings_apply,
     complete_plans,
+    fall_back,
     locate_engine,
 )
 from raylm.inference.reading import INHERITED_SETTINGS, read_like_run
@@ -159,6 +160,15 @@ def run_generation(config: GenerateConfig, frames: Frames | None = None) -> Gene
     """Generates completions for every input row. Raises RaylmError, before loading an engine where possible."""
     logger.info("preparing to generate with %s", format_path(strip_url_secrets(config.model)))
     checked = check_generation(config)
+    try:
+        return _run_checked(config, checked, frames)
+    except EngineStartError as error:
+        (plan,) = fall_back([checked.plan], error)
+    moved = replace(checked, plan=plan, config=checked.config.replace({"backend": plan.config.backend}))
+    return _run_checked(config, moved, frames)
+
+
+def _run_checked(config: GenerateConfig, checked: CheckedGeneration, frames: Frames | None) -> GenerateResult:
     min_ray_data_rows = MAX_SMALL_REQUESTS + 1 if checked.plan.uses_ray else math.inf
     overlaps = checked.config.is_server or checked.config.backend == "vllm"
     job = Job(
@@ -235,7 +245,7 @@ def _fingerprint(config: GenerateConfig, checked: CheckedGeneration) -> dict[str
 
 @contextmanager
 def _open_generator(checked: CheckedGeneration) -> Iterator[Compute]:
-    with open_engine(checked.plan) as engine:
+    with open_engine(checked.plan, may_fall_back=False) as engine:
         yield BatchGenerator(engine, checked.config, checked.input.files).generate_by_row
 
 

@@ -20,7 +20,7 @@ from raylm.config.score import ScoreConfig
 from raylm.data.dataset import FileDataset, Use, open_dataset
 from raylm.data.detection.resolve import check_files_exist
 from raylm.data.tokenization.source import TokenizerSource
-from raylm.errors import ConfigError, RaylmError
+from raylm.errors import ConfigError, EngineStartError, ModelError, RaylmError
 from raylm.inference.answers import AnswerReader, Line, ResultBatch
 from raylm.inference.batches import BatchReader, JobInput, RowBatch
 from raylm.inference.dataframes import DataFrameReader, defer_dataframe
@@ -122,7 +122,12 @@ def run_job(job: Job, frames: Frames | None = None) -> FinishedJob:
             if result_log.list_unfinished_files(job.input.numbers):
                 if resumed:
                     logger.info("%s: continuing after %d rows", format_path(config.output), resumed)
-                speed = _compute_missing_rows(job, result_log)
+                try:
+                    speed = _compute_missing_rows(job, result_log)
+                except EngineStartError as error:
+                    if result_log.totals.rows > resumed:  # another replica has answered, so the backend must stay
+                        raise ModelError(error.where, error.problem, "Run the same command again to resume.") from None
+                    raise
             result_log.finish(job.input.numbers, source)
     return FinishedJob(result_log.totals, resumed, speed, defer_dataframe(source, config.output))
 

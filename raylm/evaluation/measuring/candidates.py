@@ -14,7 +14,7 @@ from raylm.data.schema import IMAGE_MARK, Message
 from raylm.data.templates.resolve import AUTO, PLAIN_PRESET, find_end_tokens
 from raylm.engines.tool_parsers import find_tokenizer_folder, lacks_chat_template
 from raylm.engines.vllm_engine import load_engine_tokenizer
-from raylm.errors import ConfigError, ModelError, RaylmError
+from raylm.errors import ConfigError, EngineStartError, ModelError, RaylmError
 from raylm.evaluation.kinds.structures import Structures
 from raylm.evaluation.measuring.generative import build_requests
 from raylm.evaluation.measuring.server_scorer import ServedModel, ServerScorer, locate_served_model
@@ -25,7 +25,14 @@ from raylm.inference.backends.codec import TextCodec, locate_tokenizer_files
 from raylm.inference.backends.protocol import Refusal, Request
 from raylm.inference.backends.server_backend import ServerBackend
 from raylm.inference.lengths import choose_max_tokens
-from raylm.inference.plan import EnginePlan, GenerationLoad, check_settings_apply, complete_plans, locate_engine
+from raylm.inference.plan import (
+    EnginePlan,
+    GenerationLoad,
+    check_settings_apply,
+    complete_plans,
+    fall_back,
+    locate_engine,
+)
 from raylm.models.files.export_record import find_record
 from raylm.models.files.generation_config import read_declared_end_ids
 from raylm.models.files.opened import locate_model, open_model
@@ -143,6 +150,12 @@ def plan_candidates(
     load = GenerationLoad(len(limits), sum(limits), is_scored=not all(job.is_generative for job in jobs))
     plans = complete_plans([candidate.plan for candidate in candidates], load)
     return [_check(config, replace(each, plan=plan), jobs) for each, plan in zip(candidates, plans, strict=True)]
+
+
+def move_to_transformers(candidates: Sequence[Candidate], error: EngineStartError) -> list[Candidate]:
+    """Keeps the models on one backend after vLLM has failed on one of them. See `fall_back`."""
+    plans = fall_back([candidate.plan for candidate in candidates], error)
+    return [replace(candidate, plan=plan) for candidate, plan in zip(candidates, plans, strict=True)]
 
 
 def check_image_support(candidate: Candidate, jobs: Sequence[Job], sampling: SamplingConfig) -> None:

@@ -11,10 +11,10 @@ from contextlib import closing
 from raylm.config.evaluation import EvaluateConfig
 from raylm.config.placement import ACTOR_PLACEMENT_KEYS
 from raylm.data.schema import IMAGE_MARK, Message
-from raylm.errors import ConfigError, DataError
+from raylm.errors import ConfigError, DataError, EngineStartError
 from raylm.evaluation.comparison.truncation import NO_JUDGMENT
 from raylm.evaluation.measuring.cache import EvaluationCache, compute_model_key
-from raylm.evaluation.measuring.candidates import Candidate, check_image_support
+from raylm.evaluation.measuring.candidates import Candidate, check_image_support, move_to_transformers
 from raylm.evaluation.measuring.completions import COMPLETION, generate_with_cache
 from raylm.evaluation.questions.jobs import Job
 from raylm.evaluation.questions.tasks import Question
@@ -87,11 +87,11 @@ class Judge:
             elif before["answer"] != after["answer"]:
                 requests[2 * index] = self._build_request(after, before, questions[index])
                 requests[2 * index + 1] = self._build_request(before, after, questions[index])
-        model_key = compute_model_key(self._model.plan.config, generates=True, is_chat=True)
-        datasets = [(job.name, job.image_digests) for job in self._jobs]
-        entry = cache.open(COMPLETION, self._model, model_key, datasets)
-        with closing(EngineSlot()) as slot:
-            (replies,) = generate_with_cache(self._model, [(entry, requests)], slot)
+        try:
+            replies = self._ask(requests, cache)
+        except EngineStartError as error:
+            (self._model,) = move_to_transformers([self._model], error)
+            replies = self._ask(requests, cache)
         for index, (before, after) in enumerate(pairs):
             if 2 * index in replies:
                 _apply_replies(before, after, [replies[2 * index], replies[2 * index + 1]])
@@ -102,6 +102,13 @@ class Judge:
                     f"no pair got a verdict in both orders. The first pair's judgments: {lines[0]['judgments']!r:.300}"
                 )
                 raise DataError(f"task {job.name}", problem, "Raise judge.max_tokens, or use another judge.")
+
+    def _ask(self, requests: dict[int, Request], cache: EvaluationCache) -> dict[int, Completion | Refusal]:
+        model_key = compute_model_key(self._model.plan.config, generates=True, is_chat=True)
+        datasets = [(job.name, job.image_digests) for job in self._jobs]
+        entry = cache.open(COMPLETION, self._model, model_key, datasets)
+        with closing(EngineSlot()) as slot:
+            return generate_with_cache(self._model, [(entry, requests)], slot)[0]
 
     def _build_request(self, first: RowResult, second: RowResult, question: Question | None = None) -> Request:
         text = PROMPT.format(

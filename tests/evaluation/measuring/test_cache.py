@@ -14,6 +14,7 @@ from pydantic import TypeAdapter
 import raylm
 from raylm.config.evaluation import EvaluateConfig
 from raylm.config.inference import InferenceConfig
+from raylm.errors import EngineStartError
 from raylm.evaluation.measuring import measure
 from raylm.evaluation.measuring.cache import CacheEntry, compute_model_key
 from raylm.evaluation.measuring.candidates import limit_answers
@@ -188,3 +189,23 @@ def test_rows_with_samples_are_timed_separately(
     data = write_rows(tmp_path / "rows.jsonl", [{"prompt": f"{number}?", "response": "a"} for number in range(5)])
     raylm.evaluate(tiny_model_dir, data=data, metrics="loss", sample_completions=2, output=tmp_path / "evals")
     assert [call.args for call in progress.call_args_list] == [("scoring", 3), ("scoring and sampling", 2)]
+
+
+@pytest.mark.needs_vllm
+def test_both_models_move_to_transformers_if_vllm_fails_on_one(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    old, new = (build_tiny_model(tmp_path / str(size), hidden_size=size) for size in (128, 256))
+
+    def start_vllm(config: InferenceConfig, environment: object) -> object:
+        if config.model == str(old):
+            raise EngineStartError(config.model, "vLLM cannot load it.")
+        return launch.load_backend(config.replace({"backend": "transformers"}))
+
+    starts = Mock(wraps=launch.open_engine)
+    monkeypatch.setattr(launch, "open_engine", starts)
+    monkeypatch.setattr(launch, "VllmProcess", type("StandIn", (), {"__new__": lambda _, *args: start_vllm(*args)}))
+    data = write_rows(tmp_path / "rows.jsonl", [chat(f"{number}?", "so") for number in range(65)])
+    settings = {"data": data, "metrics": "exact_match", "max_tokens": 1, "output": tmp_path / "evals"}
+    raylm.evaluate(new, against=old, **settings)
+    raylm.evaluate(new, against=old, backend="transformers", **settings)  # it's all cached under that backend
+    started = [(call.args[0].config.model, call.args[0].config.backend) for call in starts.call_args_list]
+    assert started == [(str(model), backend) for backend in ("vllm", "transformers") for model in (new, old)]
