@@ -55,7 +55,7 @@ def check_before_writes(check: Callable[[], None]) -> Iterator[None]:
 
 
 def send(url: str, request: Callable[[], T], probe: Callable[[], object]) -> T:
-    """Returns the result of a request that's safe to repeat, or raises its last failure as ConnectionError.
+    """Returns the result of a request that's safe to repeat, or raises its last failure as OSError.
 
     Args:
         probe: A cheap request that works for as long as `url` is accessible.
@@ -76,7 +76,8 @@ def send(url: str, request: Callable[[], T], probe: Callable[[], object]) -> T:
             if num_retries >= min(max_retries, len(RETRY_DELAYS_S)):
                 if num_retries > _QUICK_RETRIES:
                     _given_up.add(bucket)
-                raise ConnectionError(str(error)) from None
+                is_local = isinstance(error, OSError) and error.errno  # such as a file that was to be uploaded
+                raise error if is_local else ConnectionError(str(error)) from None
             delay_s = RETRY_DELAYS_S[num_retries]
             if num_retries >= _QUICK_RETRIES:
                 logger.warning("%s: %s. Retrying in %g s.", format_path(url), describe_io_error(error), delay_s)

@@ -137,14 +137,14 @@ WORKS = {
         f"generate s3://data/in/base {WIDE_ROWS} max_tokens=4 temperature=0 batch_size=1 output={{root}}/out.jsonl",
         read_lines,
         moment=("*out.jsonl",),
-        other_moments={"lost_input": ("*/run.json",), "full_disk": ("*/batches-*",)},
+        other_moments={"lost_input": ("*/run.json",), "full_disk": ("*/.out.jsonl.partial",)},
         skips=("second_driver",),
     ),
     "score": Work(
         f"score s3://data/in/reward {WIDE_ROWS} batch_size=1 output={{root}}/out.jsonl",
         read_lines,
         moment=("*out.jsonl",),
-        other_moments={"lost_input": ("*/run.json",), "full_disk": ("*/batches-*",)},
+        other_moments={"lost_input": ("*/run.json",), "full_disk": ("*/.out.jsonl.partial",)},
         skips=("second_driver",),
     ),
     "evaluate": Work(
@@ -262,7 +262,7 @@ def lost_input(cell: Cell) -> None:
         return "SlowDown" if cell.has_reached() and is_rows and is_later_part else None
 
     with inject(refuse):
-        cell.fail("SLOW_DOWN")
+        cell.fail("cannot be read: .*SERVICE_UNAVAILABLE")
     cell.succeed()
 
 
@@ -372,8 +372,9 @@ def inputs(work: Work, bucket: Any, trained_run: dict[str, bytes], tiny_model_di
     if work is WORKS["score"]:
         torch.manual_seed(0)
         model = AutoModelForSequenceClassification.from_pretrained(tiny_model_dir, num_labels=1)
-        model.save_pretrained(folder / "reward")
-        AutoTokenizer.from_pretrained(tiny_model_dir).save_pretrained(folder / "reward")
+        model.save_pretrained(tmp_path / "reward")
+        AutoTokenizer.from_pretrained(tiny_model_dir).save_pretrained(tmp_path / "reward")
+        upload(tmp_path / "reward", "s3://data/in/reward")
     upload(folder, "s3://data/in")
     upload(tiny_model_dir, "s3://data/in/base")
     if work is not WORKS["export"]:
