@@ -11,6 +11,7 @@ from dataclasses import astuple, dataclass
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any
 
+from raylm.data.formats.tool_calls import ParsedCalls
 from raylm.models.tokenizer import list_control_tokens
 
 if TYPE_CHECKING:
@@ -45,11 +46,13 @@ class ParsedCompletion:
         text: The full completion with its markers, including an opening marker that ends the prompt.
         reasoning: The thinking without markers; None if there is none.
         answer: The final answer, which is the text after the thinking; empty if the thinking never ends.
+        calls: The tool calls in the answer, which still has their text. None unless tools were offered.
     """
 
     text: str
     reasoning: str | None
     answer: str
+    calls: ParsedCalls | None = None
 
 
 _THINK_TAG = re.compile(r"</?([\w:|]*think[\w:]*)>")

@@ -12,6 +12,7 @@ from pydantic import JsonValue
 
 from raylm.config.inference import BatchSamplingConfig, SamplingConfig
 from raylm.data.formats.reasoning import ParsedCompletion
+from raylm.data.formats.tool_calls import ParsedCalls
 from raylm.data.schema import Message, Tool
 from raylm.utils.seeds import derive_seed
 
@@ -73,11 +74,12 @@ class Completion:
 
 @dataclass(frozen=True, slots=True)
 class Reply:
-    """A streamed reply, or a part of one. `finish_reason` is None until the end."""
+    """A streamed reply, or a part of one. `finish_reason` and `calls` are None until the end."""
 
     answer: str = ""
     reasoning: str = ""
     finish_reason: Literal["stop", "length"] | None = None
+    calls: ParsedCalls | None = None
 
 
 @dataclass(frozen=True, slots=True)

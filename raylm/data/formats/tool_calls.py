@@ -1,0 +1,86 @@
+"""A reply's tool calls, and whether a call fits the tools that were offered."""
+
+import json
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import lru_cache
+from typing import TYPE_CHECKING, Any, Literal
+
+from raylm.data.row_json import dump_json
+from raylm.data.schema import Tool
+from raylm.utils.formatting import shorten_text
+
+if TYPE_CHECKING:
+    from jsonschema.protocols import Validator
+
+ToolCall = dict[str, Any]
+"""A call as `parse_tool_calls` returns it: in OpenAI's format, but with the arguments as an object."""
+_MAX_PROBLEM_CHARS = 200
+
+
+@dataclass(frozen=True, slots=True)
+class ParsedCalls:
+    """What a reply says and calls, where tools were offered.
+
+    Attributes:
+        content: The answer without its calls.
+        is_broken: Whether it also has a call that doesn't parse.
+    """
+
+    content: str
+    tool_calls: Sequence[ToolCall] = ()
+    is_broken: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Misfit:
+    """Why a call doesn't fit. `problem` is a sentence without a period, which names the tool."""
+
+    kind: Literal["unknown tool", "schema"]
+    problem: str
+
+
+def find_misfit(call: ToolCall, tools: Sequence[Tool]) -> Misfit | None:
+    """Returns why a call doesn't fit the offered tools, or None.
+
+    Unlike in plain JSON Schema, an argument that isn't listed is a misfit, unless the schema says otherwise. What can't
+    be checked passes: tools that are described in text, and parameters that aren't a valid schema.
+    """
+    name = call["function"]["name"]
+    functions = [tool.get("function") if isinstance(tool, dict) else None for tool in tools]
+    named = [function for function in functions if isinstance(function, dict) and function.get("name") == name]
+    if not named:
+        are_known = all(isinstance(function, dict) for function in functions)
+        return Misfit("unknown tool", f"calls {name}, which isn't among its tools") if are_known else None
+    problems = [_check_arguments(call["function"]["arguments"], function.get("parameters")) for function in named]
+    return Misfit("schema", f"its call to {name} doesn't fit the schema: {problems[0]}") if all(problems) else None
+
+
+def _check_arguments(arguments: object, schema: object) -> str:
+    from jsonschema.exceptions import best_match
+    from referencing.exceptions import Unresolvable
+
+    validator = _build_validator(json.dumps(schema))
+    try:
+        error = validator and best_match(validator.iter_errors(json.loads(dump_json(arguments))))
+    except (Unresolvable, RecursionError):
+        return ""
+    if not error:
+        return ""
+    path = ".".join(map(str, error.absolute_path))
+    return shorten_text(f"{path}: {error.message}" if path else error.message, _MAX_PROBLEM_CHARS)
+
+
+@lru_cache(maxsize=1024)
+def _build_validator(schema_json: str) -> "Validator | None":
+    from jsonschema import Draft202012Validator, SchemaError
+    from referencing import Registry
+
+    schema = json.loads(schema_json)
+    try:
+        Draft202012Validator.check_schema(schema)
+    except (SchemaError, RecursionError):
+        return None
+    if isinstance(schema, dict) and "properties" in schema:
+        schema.setdefault("unevaluatedProperties", False)
+    return Draft202012Validator(schema, registry=Registry())  # the default one would download a `$ref`
