@@ -14,6 +14,7 @@ LITERAL_CONTROL_TOKENS = (
     "Control tokens in texts stay text unless allow_special_tokens=true. Servers hide control "
     "tokens, so add tags that answers should show with `raylm vocab extend --tokens`, not --special."
 )
+MISFIT_CALLS = "Tool calls that don't fit the row's tools are trained as they are. `raylm data stats` lists the rows."
 
 
 class DropReason(StrEnum):

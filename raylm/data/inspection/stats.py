@@ -19,13 +19,14 @@ from raylm.data.detection.resolve import SourceFile
 from raylm.data.duplicates.search import DuplicateExample, DuplicateSearch, NearDuplicates, describe_count, open_texts
 from raylm.data.duplicates.texts import ComparedRow
 from raylm.data.files.readers import format_position
+from raylm.data.problems import MISFIT_CALLS
 from raylm.data.streaming.window_reader import WindowReader, split_into_windows
 from raylm.data.templates.resolve import warn_about_unknown_variables
-from raylm.data.tokenization.report import make_table
+from raylm.data.tokenization.report import DataReport, make_table
 from raylm.data.tokenization.table import TokenTable
 from raylm.errors import DataError, RaylmError
 from raylm.utils.display import ProgressLine, ShowProgress
-from raylm.utils.formatting import split_sentences
+from raylm.utils.formatting import format_count, split_sentences
 
 _NUM_EXAMPLES = 5
 _NUM_PROBLEMS = 20
@@ -57,6 +58,8 @@ def compute_data_stats(
         - near_duplicates: for data.train, each set of evaluation rows and each task: the number of `rows`, the `count`
           of near duplicates, `examples`, and the `problem` if they were not checked
         - rejected_examples: for each problem, the number of rows, the position of the first one, and its problem.
+        - tool_calls, if used rows have tools or calls: the counts `by_tool` and `rows_without_call`,
+          and `misfits`, the (position, problem) of each row with a call that doesn't fit its tools
 
     Raises:
         DataError: The data can't be read or used.
@@ -75,6 +78,8 @@ def compute_data_stats(
     report.warn_about_internal_error()
     counts = {**report.summarize(), "rejected_examples": _group_by_problem(metadata, files)}
     del counts["for_evaluation"]  # these statistics are computed before the split
+    if tool_calls := _count_tool_calls(metadata, report):
+        counts["tool_calls"] = tool_calls
     metadata = metadata.filter(pc.greater(metadata["length"], 0))
     lengths = np.asarray(metadata["length"])
     longest = metadata.take(np.argsort(-lengths, kind="stable")[:_NUM_EXAMPLES]).to_pylist()
@@ -122,6 +127,17 @@ def _read_metadata(dataset: FileDataset, show_progress: ShowProgress) -> pa.Tabl
         return WindowReader(windowed, "raylm-stats", show_progress=show_progress).read_metadata()
 
 
+def _count_tool_calls(metadata: pa.Table, report: DataReport) -> dict[str, Any] | None:
+    calls = metadata["calls"].filter(pc.equal(metadata["reason"], "")).drop_null()
+    if not len(calls):
+        return None
+    return {
+        "by_tool": dict(Counter(report.calls).most_common()),
+        "rows_without_call": report.used - int(np.count_nonzero(pc.list_value_length(calls))),
+        "misfits": list(report.misfits),
+    }
+
+
 def _summarize(duplicates: NearDuplicates) -> dict[str, Any]:
     return {
         "rows": duplicates.num_rows,
@@ -156,6 +172,8 @@ def format_data_stats(stats: dict[str, Any]) -> list[str]:
             f"tokens       {stats['tokens']:,}, of which {stats['loss_tokens']:,} are trained",
             f"duplicates   {stats['duplicates']:,}",
         ]
+    if "tool_calls" in stats:
+        lines += _format_tool_calls(**stats["tool_calls"])
     titles = {
         "sources": "datasets (rows, used rows, tokens, dropped tokens)",
         "longest": "longest rows (tokens)",
@@ -176,9 +194,26 @@ def format_data_stats(stats: dict[str, Any]) -> list[str]:
         lines += [f"  {count:,} x  {where}: {problem}" for count, where, problem in problems[:_NUM_PROBLEMS]]
         if other_problems := problems[_NUM_PROBLEMS:]:
             lines.append(f"  {sum(count for count, _, _ in other_problems):,} x  {len(other_problems)} other problems")
-    for title, entries in zip(("not trained", "notes"), split_sentences(stats["omitted"]), strict=True):
+    omitted = [entry for entry in stats["omitted"] if entry != MISFIT_CALLS]
+    for title, entries in zip(("not trained", "notes"), split_sentences(omitted), strict=True):
         if entries:
             lines += ["", title, *(f"  {entry.rstrip('.')}: {stats['omitted'][entry]} rows" for entry in entries)]
+    return lines
+
+
+def _format_tool_calls(
+    by_tool: Mapping[str, int], rows_without_call: int, misfits: Sequence[Sequence[str]]
+) -> list[str]:
+    lines = [f"tool calls   {sum(by_tool.values()):,}; {format_count(rows_without_call, 'row')} without a call"]
+    sections = {
+        "calls by tool": [f"{count:,} x  {name}" for name, count in by_tool.items()],
+        "rows with a call that doesn't fit their tools (trained as they are)": list(map(": ".join, misfits)),
+    }
+    for title, entries in sections.items():
+        if entries:
+            lines += ["", title, *(f"  {entry}" for entry in entries[:_NUM_PROBLEMS])]
+        if others := entries[_NUM_PROBLEMS:]:
+            lines.append(f"  and {len(others):,} more, which --json lists")
     return lines
 
 

@@ -4,6 +4,7 @@ import logging
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager
+from dataclasses import replace
 from itertools import islice
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -126,7 +127,7 @@ def _check_rows(dataset: FileDataset, tokens: pa.Table, texts: list[str], *, is_
         tolerance = SAMPLING_TOLERANCE if is_partial else 0
         max_ratio = dataset.config.max_bad_ratio
         report.check_bad_ratio(_WHERE, max_ratio, is_partial=is_partial, remedy=remedy, tolerance=tolerance)
-    return report
+    return replace(report, misfits=())  # these rows have no positions
 
 
 def _read_texts(

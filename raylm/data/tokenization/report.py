@@ -21,7 +21,7 @@ from raylm.config.data import OnBadRow, SourceConfig
 from raylm.config.objective import ObjectiveConfig
 from raylm.data.detection.resolve import SourceFile
 from raylm.data.files.readers import format_position, name_row
-from raylm.data.problems import ERROR_REASONS, OMITTED_TURNS, DropReason, list_bad_rows
+from raylm.data.problems import ERROR_REASONS, MISFIT_CALLS, OMITTED_TURNS, DropReason, list_bad_rows
 from raylm.data.tokenization.row_tokenizer import METADATA_SCHEMA, TOKENS_SCHEMA
 from raylm.data.tokenization.table import SourceWeights, TokenTable
 from raylm.errors import DataError, LongRowsError, join_names
@@ -37,11 +37,14 @@ MAX_OUTLIER_RATIO = 0.01
 """The share of a dataset's rows that `max_seq_len=auto` may skip. A single row always may be."""
 _SKIP_BUG = "To skip such rows until it's fixed, set on_bad_row=quarantine."
 _FIX_LENGTH = "To use longer rows, raise max_seq_len or change data.truncation."
+_KEEP_CALLS = "Skipping these rows would leave none with a tool call."
 _MAX_DROPPED_RATIO = 0.05
+_NUM_SHOWN_MISFITS = 5
 _MIN_JUDGED_ROWS = 100
 """A partly read dataset counts as at least this large, so that one bad row among its first few can't stop a run."""
 _STORED_METADATA = ("file", "index", "line", "prefixes", "blocks", "first", "value", "loss_tokens")
 """The columns of METADATA_SCHEMA that `TokenTable.stored` keeps."""
+_REJECTED_COLUMNS = ("file", "index", "line", "reason", "problem", "cause", "calls")
 _COUNTS = ("used", "for_evaluation", "sequences", "tokens", "loss_tokens")
 
 
@@ -54,6 +57,7 @@ class RejectedRow:
         line: Its 1-based line number, or 0 if unknown.
         source: Its dataset's index.
         cause: `problem` without its advice.
+        has_calls: Whether it has tool calls.
     """
 
     file: str
@@ -63,6 +67,7 @@ class RejectedRow:
     line: int = 0
     source: int = 0
     cause: str = field(default="", compare=False)
+    has_calls: bool = False
 
     @property
     def where(self) -> str:
@@ -143,6 +148,9 @@ class DataReport:
             Full sentences are notes about parts that are trained (see `split_sentences`).
         kinds: Used sequences by kind (ROW_KINDS).
         uses_fallback_template: Whether a used row is a conversation for a model without a chat template.
+        calls: Tool -> number of calls in the used rows.
+        misfits: (position, problem) of used rows with a call that doesn't fit their tools. A sum of reports has only
+            the first few, and `omitted` counts them all.
     """
 
     used: int
@@ -156,6 +164,8 @@ class DataReport:
     omitted: Mapping[str, int] = field(default_factory=dict)
     kinds: Mapping[str, int] = field(default_factory=dict)
     uses_fallback_template: bool = False
+    calls: Mapping[str, int] = field(default_factory=dict)
+    misfits: tuple[tuple[str, str], ...] = ()
 
     @property
     def rows(self) -> int:
@@ -188,6 +198,8 @@ class DataReport:
             omitted=_add_counts(self.omitted, other.omitted),
             kinds=_add_counts(self.kinds, other.kinds),
             uses_fallback_template=self.uses_fallback_template or other.uses_fallback_template,
+            calls=_add_counts(self.calls, other.calls),
+            misfits=(self.misfits + other.misfits)[:_NUM_SHOWN_MISFITS],
         )
 
     def check(self, where: str, *, on_bad_row: OnBadRow, max_bad_ratio: float, is_partial: bool = False) -> None:
@@ -197,7 +209,7 @@ class DataReport:
         Args:
             is_partial: Whether the datasets have more rows than were read.
         """
-        self.check_malformed(on_bad_row)
+        self.check_malformed(on_bad_row, is_partial=is_partial)
         self.warn_about_internal_error()
         if self.used == 0:
             detail = f" ({self.describe_rejected()})" if self.rejected else ""
@@ -252,20 +264,25 @@ class DataReport:
         unused, notes = split_sentences(self.omitted)
         for note in notes:
             logger.warning("%s: %s: %s", where, format_count(self.omitted[note], "row"), note)
+            if note == MISFIT_CALLS:
+                for position, problem in self.misfits[:_NUM_SHOWN_MISFITS]:
+                    logger.warning("%s: %s", position, problem)
         if unused:
             get_count = self.omitted.__getitem__
             groups = groupby(sorted(unused, key=get_count, reverse=True), get_count)
             parts = [f"{join_names([*names])} ({format_count(rows, 'row')})" for rows, names in groups]
             logger.warning("%s: not used for training: %s", where, join_names(parts))
 
-    def check_malformed(self, on_bad_row: OnBadRow, remedy: str = FIX_ROW) -> None:
+    def check_malformed(self, on_bad_row: OnBadRow, remedy: str = FIX_ROW, *, is_partial: bool = False) -> None:
         """Raises DataError that lists the malformed rows and internal errors, unless such rows are quarantined."""
         rows = [row for row in self.rejected if row.reason in ERROR_REASONS]
         if rows and on_bad_row != "quarantine":
             first = rows[0]
-            problem = first.problem + list_bad_rows(
-                [row.position if row.file == first.file else row.where for row in rows]
-            )
+            positions = [row.position if row.file == first.file else row.where for row in rows]
+            among = f"of the first {self.rows:,} rows checked" if is_partial else "rows"
+            problem = first.problem + list_bad_rows(positions, among)
+            if first.has_calls and not self.calls:
+                remedy = _KEEP_CALLS
             raise DataError(first.where, problem, remedy if first.reason == DropReason.MALFORMED else _SKIP_BUG)
 
     def warn_about_internal_error(self) -> None:
@@ -357,7 +374,7 @@ def make_table(
         weights=SourceWeights(source_of_file[file_indices], np.array([source.weight for source in sources])),
         stored=rows.select(stored_names).filter(used).combine_chunks(),
     )
-    unused_sequences = rows.select(["file", "index", "line", "reason", "problem", "cause"]).filter(pc.invert(used))
+    unused_sequences = rows.select(_REJECTED_COLUMNS).filter(pc.invert(used))
     unused = {(row["file"], row["index"]): row for row in unused_sequences.to_pylist()}.values()
     rejected = tuple(_build_rejected_row(files[row["file"]], row) for row in unused)
     num_used = np.bincount(table.weights.sources[is_new_row], minlength=len(sources)).tolist()
@@ -365,6 +382,7 @@ def make_table(
     dropped_tokens = np.asarray(rows["dropped_tokens"].fill_null(0))
     num_dropped = np.bincount(source_of_file[np.asarray(rows["file"])], dropped_tokens, len(sources)).tolist()
     reasons = [Counter(row.reason.value for row in rejected if row.source == number) for number in range(len(sources))]
+    misfits = rows.select(["file", "index", "line", "misfit"]).filter(pc.and_(used, pc.is_valid(rows["misfit"])))
     report = DataReport(
         used=int(is_new_row.sum()),
         rejected=rejected,
@@ -386,6 +404,11 @@ def make_table(
         omitted=_count_values(pc.list_flatten(rows["omitted"])),
         kinds=_count_values(rows["kind"].filter(used)),
         uses_fallback_template=bool(pc.any(rows["uses_fallback_template"].filter(used)).as_py()),
+        calls=_count_values(pc.list_flatten(rows["calls"].filter(used))),
+        misfits=tuple(
+            (format_position(files[row["file"]].path, row["index"], row["line"]), row["misfit"])
+            for row in misfits.to_pylist()
+        ),
     )
     return table, report
 
@@ -400,5 +423,12 @@ def _build_rejected_row(file: SourceFile, metadata: Mapping[str, Any]) -> Reject
         raise DataError(format_path(file.path), metadata["problem"])
     reason = DropReason(metadata["reason"])
     return RejectedRow(
-        file.path, metadata["index"], reason, metadata["problem"], metadata["line"], file.source, metadata["cause"]
+        file.path,
+        metadata["index"],
+        reason,
+        metadata["problem"],
+        metadata["line"],
+        file.source,
+        metadata["cause"],
+        has_calls=bool(metadata["calls"]),
     )

@@ -22,6 +22,7 @@ from raylm.data.formats.preference_pairs import RowConversations, build_row_conv
 from raylm.data.formats.segments import Rendering, Segment
 from raylm.data.problems import (
     LITERAL_CONTROL_TOKENS,
+    MISFIT_CALLS,
     OMITTED_TURNS,
     DropReason,
     RowProblem,
@@ -30,6 +31,7 @@ from raylm.data.problems import (
     as_utf8,
 )
 from raylm.data.schema import IGNORE_INDEX
+from raylm.data.tokenization.calls import check_calls
 from raylm.data.tokenization.completions import EncodedSequence, encode_sequences
 from raylm.data.tokenization.encoder import Encoder
 from raylm.data.tokenization.long_rows import RowShortener
@@ -63,6 +65,8 @@ METADATA_SCHEMA = pa.schema(
         ("problem", pa.string()),
         ("cause", pa.string()),
         ("omitted", pa.list_(pa.dictionary(pa.int32(), pa.string()))),
+        ("calls", pa.list_(pa.string())),
+        ("misfit", pa.string()),
     ]
 )
 """Columns of a tokenized sequence without its tokens.
@@ -79,6 +83,7 @@ problem: the reason as a sentence, followed by any remedy.
 cause: the problem without its remedy. Null unless RowTokenizer has rejected the row.
 omitted: parts of the row that are not trained (phrases), and warnings about other parts (full sentences).
     Set only for the first sequence of a row.
+calls, misfit: see RowCalls. Set only for the first sequence of a row that has calls or tools.
 dropped_tokens: tokens lost by truncating or rejecting the row. Set only for the first sequence of a row.
 """
 
@@ -150,12 +155,12 @@ class RowTokenizer:
         """Tokenizes rows: RAW_SCHEMA -> TOKENS_SCHEMA. The result contains unusable rows too, with the reason."""
         raw_rows = rows.to_pylist()
         parsed_rows = [self._parse(row) for row in raw_rows]
-        conversations = build_row_conversations(parsed_rows)
+        conversations = list(build_row_conversations(parsed_rows))
         rendered_rows = [self._render(pair, row["file"]) for pair, row in zip(conversations, raw_rows, strict=True)]
         encoded = self._encode([row for row in rendered_rows if isinstance(row, RenderedRow)])
         metadata: list[dict[str, Any]] = []
         sequences: list[TokenSequence] = []
-        for row, parsed, rendered in zip(raw_rows, parsed_rows, rendered_rows, strict=True):
+        for row, parsed, whole, rendered in zip(raw_rows, parsed_rows, conversations, rendered_rows, strict=True):
             tokenized = _TokenizedRow([_NO_TOKENS], [])
             kind = None
             value = None
@@ -173,7 +178,12 @@ class RowTokenizer:
                 tokenized.hashes = hash_row(parsed, _list_image_digests(rendered))
             except Exception as error:
                 problem = as_row_problem(error)
+            calls = None if isinstance(whole, RowProblem) else check_calls(whole, self._config.system)
+            if calls and calls.misfit and not problem:
+                tokenized.omitted.append(MISFIT_CALLS)
             row_metadata = _build_metadata(row, tokenized, kind, value, problem)
+            if calls:
+                row_metadata[0] |= {"calls": calls.names, "misfit": calls.misfit}
             num_kept = sum(len(tokens.input_ids) for tokens in tokenized.sequences)
             row_metadata[0]["dropped_tokens"] = max(0, num_tokens - num_kept)  # the chunks of a split text overlap
             if isinstance(rendered, RenderedRow):

@@ -9,7 +9,10 @@ from dataclasses import replace
 import torch
 
 from raylm.config.train import TrainConfig
+from raylm.data.batching.micro_batches import PackingOptions
+from raylm.data.batching.sampler import BatchOrder
 from raylm.data.inspection.estimate import estimate_dataset
+from raylm.data.tokenization.table import TokenTable
 from raylm.errors import ConfigError
 from raylm.models.nf4 import count_original_elements
 from raylm.models.structure import unwrap_model
@@ -37,6 +40,10 @@ from raylm.training.planning.network import warn_about_network
 from raylm.training.planning.plan import Plan
 from raylm.training.planning.search import LayoutEstimate, search_layouts
 from raylm.training.resolve import ResolvedRun
+
+_BATCH_GROWTH = 4
+_MIN_ADVISED_SAVING = 0.3
+"""A larger batch means fewer steps, so it's only worth mentioning for a long prefix."""
 
 
 def plan_training(
@@ -84,6 +91,7 @@ def plan_training(
     precision = best.estimator.precision
     module = best.estimator.module
     obstacle = find_obstacle(config, unwrap_model(module.model))
+    sharing_advice = ""
     if prompts:  # the rollouts aren't known yet
         packing = PackingEstimate(computed_ratio=1.0, idle_ratio=0.0)
         tokens_per_step = workload.count_step_tokens(config)
@@ -91,6 +99,8 @@ def plan_training(
         warn_about_split_turns(config, data.table, obstacle)
         options = make_packing_options(config, module.model.config, shares_prefixes=not obstacle, on_gpu=on_gpu)
         packing = estimate_packing(data.table, order, options)
+        if not obstacle and packing.computed_ratio == 1:
+            sharing_advice = _advise_larger_batch(data.table, order, options)
         warn_about_small_micro_batches(data.table, order, options)
         tokens_per_step = data.scale * data.table.sum_weighted(data.table.lengths) / max(1, order.steps_per_epoch[0])
     steps = order.num_steps
@@ -130,6 +140,7 @@ def plan_training(
         tokens=tokens,
         computed_tokens=round(tokens * packing.computed_ratio),
         sharing_obstacle=obstacle,
+        sharing_advice=sharing_advice,
         global_batch_size=order.global_batch_size,
         micro_batch_tokens=workload.count_micro_batch_tokens(config),
         idle_ratio=packing.idle_ratio,
@@ -153,6 +164,18 @@ def plan_training(
         is_refused=refused,
         may_widen_precision=resolved.config.training.precision == "auto" and precision != "fp32",
     )
+
+
+def _advise_larger_batch(table: TokenTable, order: BatchOrder, options: PackingOptions) -> str:
+    """Returns what prefix sharing would save with a larger batch, or "" if that's little."""
+    larger = _BATCH_GROWTH * max(order.global_batch_size, options.world_size)
+    batch_size = min(larger, len(order.list_examples(table, epoch=0)))
+    if batch_size <= order.global_batch_size:
+        return ""
+    saving = 1 - estimate_packing(table, replace(order, global_batch_size=batch_size), options).computed_ratio
+    if saving < _MIN_ADVISED_SAVING:
+        return ""
+    return f"global_batch_size={batch_size} would save {saving:.0%} of the tokens, but take fewer steps"
 
 
 def _compare_strategies(

@@ -28,6 +28,7 @@ class Plan(ReadableResult):
         tokens: The tokens of all steps.
         computed_tokens: The same, without the repeats of shared prefixes.
         sharing_obstacle: What keeps the run from sharing prefixes, or an empty string.
+        sharing_advice: If nothing is shared, what a larger batch would save, or an empty string.
         global_batch_size: Number of examples in a step.
         micro_batch_tokens: The size of the largest micro-batch, for which the memory is planned.
         idle_ratio: The share of their time that workers wait for each other, which the duration includes.
@@ -68,6 +69,7 @@ class Plan(ReadableResult):
     tokens: int
     computed_tokens: int
     sharing_obstacle: str
+    sharing_advice: str
     global_batch_size: int
     micro_batch_tokens: int
     idle_ratio: float
@@ -176,6 +178,8 @@ def format_plan(plan: Plan) -> list[str]:
 def _describe_sharing(plan: Plan) -> str:
     if plan.sharing_obstacle:
         return f"not possible with {plan.sharing_obstacle}"
+    if plan.sharing_advice:
+        return f"saves nothing at this batch size; {plan.sharing_advice}"
     if plan.computed_tokens == plan.tokens:
         return "depends on the rollouts" if plan.is_online else "saves nothing on this data"
     return f"saves {1 - plan.computed_tokens / plan.tokens:.0%} of the tokens, so {plan.computed_tokens:,} are computed"

@@ -106,6 +106,16 @@ def test_a_long_shared_prefix_leads_to_advice_that_works(
     assert "7.0 times as many tokens as it would with micro_batch_tokens=2048" in caplog.text
 
 
+def test_a_plan_says_if_a_larger_batch_would_share_a_prefix(make_plan: MakePlan, tmp_path: Path) -> None:
+    rows = [{"input_ids": [4] * 80 + [token] * 20} for token in range(5, 13)]
+    data = f"data.train={write_rows(tmp_path / 'tools.jsonl', rows)}"
+    advice = "saves nothing at this batch size; global_batch_size=4 would save 60% of the tokens"
+    assert advice in str(make_plan(data, "training.global_batch_size=1"))
+    assert "prefix sharing  saves 60% of the tokens" in str(make_plan(data, "training.global_batch_size=4"))
+    unrelated = write_rows(tmp_path / "texts.jsonl", [{"input_ids": [token] * 100} for token in range(5, 13)])
+    assert "saves nothing on this data" in str(make_plan(f"data.train={unrelated}", "training.global_batch_size=1"))
+
+
 @pytest.mark.parametrize(("value", "warns"), [(1, False), (4, True)])
 def test_a_batch_size_given_as_the_micro_batch_size_gets_a_warning(
     value: int, warns: bool, make_plan: MakePlan, caplog: pytest.LogCaptureFixture
