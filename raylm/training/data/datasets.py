@@ -188,7 +188,7 @@ def prepare_data(
     windows = "all" if len(dataset.windows) == 1 else f"{len(dataset.windows):,} windows, the first"
     logger.info("%s", format_labeled([("tokens", f"{windows} {reader.origin}")]))
     report.write_rejected(folder / REJECTED_FILE)
-    report.check_malformed(data_config.on_bad_row)
+    report.check_malformed(data_config.on_bad_row, is_partial=len(dataset.windows) > 1)
     report.check_kind("data.train", config.objective)
     _check_prompts(config, window)
     resolved.check_long_rows(report, "data.train", is_partial=len(dataset.windows) > 1)

@@ -105,7 +105,9 @@ def test_unused_content_of_a_later_window_is_a_bad_row(
 ) -> None:
     row = {"prompt": "q", "completion": "a", "context": "This is a text that the model should see first."}
     monkeypatch.setattr("raylm.data.detection.resolve.NUM_CHECKED_ROWS", 20)
-    with pytest.raises(DataError, match=r"line 30: .*column context.* 2 rows can't be used: line 30, line 35\."):
+    with pytest.raises(
+        DataError, match=r"line 30: .*column context.* 2 of the first \d+ rows checked .*: line 30, line 35"
+    ):
         start({30: row, 35: row})
     _, checker = start({50: row, 60: row})
     assert len(checker.prepare(1).lengths) == 38
