@@ -1,5 +1,6 @@
 """Rejects requests that the model can't serve or that cost too much (request_cost.py), and strips client ids."""
 
+import os
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from functools import partial
 from itertools import chain
@@ -53,7 +54,7 @@ def add_request_validation(
         route = get_route(raw_request.scope)
         only_counts_tokens = route not in _GENERATING_ROUTES
         allows_auto = supports_auto_tool_choice or only_counts_tokens
-        if invalid := check_tools(body, allows_auto):
+        if invalid := check_tools(body, allows_auto) or check_history(body):
             raise make_validation_error(invalid.message, invalid.parameter)
         check_nesting(body)
         check_text_size(body, max_model_len)
@@ -108,6 +109,14 @@ def check_tools(body: Mapping[str, Any], supports_auto_tool_choice: bool) -> Inv
             function["strict"] = True
             if function.get("parameters") is None and "input_schema" not in function:
                 function["parameters"] = {"type": "object", "properties": {}}  # vLLM would allow any JSON value
+    return None
+
+
+def check_history(body: Mapping[str, Any]) -> InvalidParameter | None:
+    """Returns a rejection reason if the request continues a stored response. vLLM would only call its id unknown."""
+    if body.get("previous_response_id") and not int(os.environ.get("VLLM_ENABLE_RESPONSES_API_STORE", "0")):
+        message = "The server doesn't store responses. Send the whole conversation as input instead."
+        return InvalidParameter("previous_response_id", message)
     return None
 
 

@@ -12,6 +12,8 @@ import raylm
 from examples.examples_support import GENERAL, IDENTITY, is_right, print_answers
 from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
+from raylm.data.formats.tool_calls import find_misfit
+from raylm.data.schema import parse_conversation
 from raylm.errors import ConfigError
 from raylm.models.vocabulary import NEW_TOKENS_KEY
 from raylm.reports.answers import ShownAnswers, ShownText
@@ -111,6 +113,22 @@ def test_the_banking_example_prepares_data_that_its_run_can_use(
     assert Path("test.jsonl").read_text().count("test question") == 2 * 20
     assert Path("base_prompt.txt").read_text().endswith("intent_0, intent_8.")
     assert raylm.plan(ROOT / "examples/banking77/train.yaml", {"model.path": str(tiny)}, tokens_per_second=1000.0).fits
+
+
+def test_the_tools_example_prepares_calls_that_fit_their_tools(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    slots = {"city": "Lyon", "artist": "Nina Simone", "object_name": "Emma", "rating_value": "Four"}
+    request = {"data": [{"text": f"{text} ", "entity": name} for name, text in slots.items()]}
+    for intent in ("GetWeather", "PlayMusic", "RateBook", "AddToPlaylist", "BookRestaurant", "SearchScreeningEvent"):
+        for split in ("train", "validate"):
+            Path(f"{split}_{intent}.json").write_text(json.dumps({intent: [request]}))
+    monkeypatch.setattr("sys.argv", ["prepare.py", "."])
+    runpy.run_path(str(ROOT / "examples/tools/prepare.py"), run_name="__main__")
+    rows = [parse_conversation(json.loads(line), {}) for line in Path("train.jsonl").read_text().splitlines()]
+    calls = [call for row in rows for message in row["messages"] for call in message.get("tool_calls", ())]
+    assert sorted(len(row["messages"]) for row in rows) == [2, 2, 2, 4, 4, 4]
+    assert {"name": "rate_book", "arguments": {"title": "Emma", "rating": 4}} in [call["function"] for call in calls]
+    assert [find_misfit(call, json.loads(Path("tools.json").read_text())) for call in calls] == [None] * 3
 
 
 def test_each_method_and_strategy_has_one() -> None:

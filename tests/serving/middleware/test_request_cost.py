@@ -78,6 +78,11 @@ def assert_refused(response: httpx.Response, message: str) -> None:
     assert message in response.json()["error"]["message"]
 
 
+def test_continuing_a_response_by_its_id_says_to_send_the_conversation(app: FastAPI) -> None:
+    assert_refused(post(app, "/v1/responses", {"input": "Hi", "previous_response_id": "resp_1"}), "whole conversation")
+    assert post(app, "/v1/responses", {"input": "Hi", "previous_response_id": None}).status_code == REACHED_ROUTE
+
+
 def test_every_route_and_request_field_has_been_reviewed(app: FastAPI, tmp_path: Path) -> None:
     """After a vLLM upgrade, ask of each new field: does it size an allocation, reach a tokenizer or processor, or hold
     prompts, a schema or media? Then request_cost.py must cover it. A new route must declare its body as a model."""
