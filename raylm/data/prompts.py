@@ -361,6 +361,11 @@ def get_reward_columns(arguments: Mapping[str, Any]) -> dict[str, Any]:
     return {**arguments.get("mapped", {}), **arguments["columns"]}
 
 
+def get_offered_tools(arguments: Mapping[str, Any]) -> Sequence[Tool]:
+    """Returns the prompt's tools in parsed reward arguments."""
+    return arguments.get("template_input", {}).get("tools") or ()
+
+
 def _get_conversation(row: ParsedRow) -> tuple[list[Message], list[Tool]]:
     """Returns the messages and tools of a row. A plain text becomes a user message."""
     if texts := row.find_prompt_and_completion():

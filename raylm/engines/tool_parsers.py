@@ -9,11 +9,16 @@ import json
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from raylm.models.files.folder import read_json
 from raylm.models.files.opened import open_model
 from raylm.models.template_defaults import remove_default_system
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedTokenizerBase
+
+    from raylm.data.templates.chat import ChatTemplate
 
 FALLBACK_PARSER = "hermes"
 """Parser for templates that match no entry. It reads forced calls, because vLLM constrains these to the parser's
@@ -68,6 +73,14 @@ def detect_tool_parser(template: str, vocabulary: str) -> str | None:
         if has_marks and has_tokens(vocabulary, spec.tokens):
             return spec.parser
     return None
+
+
+def detect_template_parser(template: "ChatTemplate", tokenizer: "PreTrainedTokenizerBase") -> str | None:
+    """Like `detect_tool_parser`, for a template and a tokenizer that are already loaded."""
+    source = template.export(None)
+    if isinstance(source, dict):
+        source = source.get("tool_use", source.get("default", ""))
+    return detect_tool_parser(source, json.dumps(list(tokenizer.get_added_vocab()), ensure_ascii=False))
 
 
 def make_tool_options(parser: str, engine: Mapping[str, Any], folder: str) -> dict[str, Any]:

@@ -1,5 +1,7 @@
 """Checks that a planned model can run, without reading its weights."""
 
+from collections.abc import Sequence
+
 from raylm.config.inference import InferenceConfig
 from raylm.data.templates.resolve import (
     PLAIN,
@@ -7,6 +9,7 @@ from raylm.data.templates.resolve import (
     log_fallback_template,
     warn_about_unknown_variables,
 )
+from raylm.engines.call_reader import ReferenceCalls
 from raylm.engines.lora_support import check_vllm_lora_support
 from raylm.engines.precision import warn_if_harmful
 from raylm.engines.speculative import make_speculation_options
@@ -19,7 +22,7 @@ from raylm.engines.vllm_engine import (
     load_rope_overrides,
 )
 from raylm.errors import ModelError
-from raylm.inference.backends.codec import locate_tokenizer_files
+from raylm.inference.backends.codec import TextCodec, locate_tokenizer_files
 from raylm.models.files.download import parse_model_path
 from raylm.models.files.folder import is_embedding_model
 from raylm.models.files.opened import open_model
@@ -88,6 +91,15 @@ def check_template(config: InferenceConfig) -> None:
     if config.template != PLAIN and load_chat_template(*template).is_fallback:
         log_fallback_template(config.model)
     warn_about_unknown_variables(*template)
+
+
+def check_call_parser(config: InferenceConfig, references: Sequence[ReferenceCalls]) -> None:
+    """Raises ModelError unless a planned model's parser reads back the reference calls as its template writes them.
+
+    Without references, no parser is needed. A server parses its own calls.
+    """
+    if references and not config.is_server:
+        TextCodec(config).call_reader.check(references)
 
 
 def _check_4bit(config: InferenceConfig, *, is_here: bool) -> None:

@@ -66,7 +66,7 @@ def check_reward_arguments(config: RolloutConfig, row: str, unavailable: Mapping
     reasons = {**_NOT_PASSED, **(unavailable or {})}
     passed = [
         name
-        for name in ("prompts", "completions", "final_answers", "completion_ids", "trainer_state")
+        for name in ("prompts", "completions", "final_answers", "tool_calls", "completion_ids", "trainer_state")
         if name not in reasons
     ]
     available = [*passed, *columns]

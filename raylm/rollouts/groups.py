@@ -5,6 +5,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from raylm.data.formats.reasoning import ReasoningMarkers, split_reasoning
+from raylm.data.formats.tool_calls import ParsedCalls
 from raylm.rollouts.agents.protocol import AgentOutcome
 
 Completions = Sequence[str | list[dict[str, Any]]]
@@ -22,6 +23,8 @@ class RolloutGroup:
     """The sampled tokens of each rollout. None if they are unknown."""
     outcomes: Sequence[AgentOutcome] = ()
     """Each rollout's agent or environment outcome. Empty if the run has neither."""
+    calls: Sequence[ParsedCalls | None] = ()
+    """Each rollout's tool calls, like `ParsedCompletion.calls`."""
 
 
 @dataclass(frozen=True, slots=True)

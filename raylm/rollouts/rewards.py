@@ -28,7 +28,8 @@ from typing import IO, TYPE_CHECKING, Any
 from raylm.config.rollout import RewardConfig, RolloutConfig
 from raylm.console.worker_log import log_actor_to_events
 from raylm.data.formats.reasoning import ReasoningMarkers
-from raylm.data.prompts import get_reward_columns
+from raylm.data.formats.tool_calls import format_calls
+from raylm.data.prompts import get_offered_tools, get_reward_columns
 from raylm.errors import RaylmError, first_line
 from raylm.rollouts.agents.protocol import AgentOutcome
 from raylm.rollouts.groups import RolloutGroup, TrainerState, remove_reasoning, to_turns
@@ -67,7 +68,8 @@ class FunctionScorer:
         self._loop = asyncio.Runner()
         parameters = inspect.signature(self._function).parameters.values()
         has_kwargs = any(parameter.kind == parameter.VAR_KEYWORD for parameter in parameters)
-        self._names = None if has_kwargs else {parameter.name for parameter in parameters}
+        self._parameters = {parameter.name for parameter in parameters}
+        self._names = None if has_kwargs else self._parameters
 
     def score(self, group: RolloutGroup, state: TrainerState | None = None) -> list[Score]:
         """Returns a score for each of a prompt's completions. Outside training, `state` is None."""
@@ -97,6 +99,10 @@ class FunctionScorer:
         if self._names is None or "final_answers" in self._names:
             last_turns = [remove_reasoning(turns, self._markers)[-1] for turns in to_turns(group.completions)]
             arguments.setdefault("final_answers", [turn["content"] for turn in last_turns])
+        calls = group.calls or [None] * count
+        is_named = "tool_calls" in self._parameters
+        if any(calls) or (is_named and not get_offered_tools(row)):  # unreadable calls mustn't look like no calls
+            arguments.setdefault("tool_calls", [format_calls(each.tool_calls) if each else [] for each in calls])
         if self._names is not None:
             arguments = {key: value for key, value in arguments.items() if key in self._names}
         values = self._function(**arguments)
@@ -354,4 +360,5 @@ def _drop_failed(group: RolloutGroup) -> RolloutGroup:
         return group
     is_kept = [not outcome.has_failed for outcome in group.outcomes]
     token_ids = group.token_ids and list(itertools.compress(group.token_ids, is_kept))
-    return RolloutGroup(group.row, list(itertools.compress(group.completions, is_kept)), token_ids)
+    calls = list(itertools.compress(group.calls, is_kept))
+    return RolloutGroup(group.row, list(itertools.compress(group.completions, is_kept)), token_ids, calls=calls)

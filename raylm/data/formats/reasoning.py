@@ -46,7 +46,8 @@ class ParsedCompletion:
         text: The full completion with its markers, including an opening marker that ends the prompt.
         reasoning: The thinking without markers; None if there is none.
         answer: The final answer, which is the text after the thinking; empty if the thinking never ends.
-        calls: The tool calls in the answer, which still has their text. None unless tools were offered.
+        calls: The tool calls in the answer, which still has their text. None unless tools were offered and the model's
+            calls can be read.
     """
 
     text: str

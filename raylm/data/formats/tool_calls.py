@@ -1,13 +1,15 @@
 """A reply's tool calls, and whether a call fits the tools that were offered."""
 
 import json
-from collections.abc import Sequence
+import re
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Literal
 
+from raylm.data.problems import RowProblem
 from raylm.data.row_json import dump_json
-from raylm.data.schema import Tool
+from raylm.data.schema import Message, Tool, parse_tool_calls
 from raylm.utils.formatting import shorten_text
 
 if TYPE_CHECKING:
@@ -16,6 +18,11 @@ if TYPE_CHECKING:
 ToolCall = dict[str, Any]
 """A call as `parse_tool_calls` returns it: in OpenAI's format, but with the arguments as an object."""
 _MAX_PROBLEM_CHARS = 200
+_CALL_MARKUP = re.compile(
+    r"<[/|\uff5c]?tool[_\u2581]calls?(?:[_\u2581][\w\u2581]+)?[|\uff5c]?>|\[TOOL_CALLS]|<\|(?:python_tag|action_start)\|>"
+    r'|<function=|\A\s*\[?\s*\{\s*"name"\s*:\s*"[^"]*"\s*,\s*"(?:arguments|parameters)"'
+)
+"""How the formats in engines/tool_parsers.py begin a call."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,6 +45,39 @@ class Misfit:
 
     kind: Literal["unknown tool", "schema"]
     problem: str
+
+
+def has_call_markup(text: str) -> bool:
+    """Returns whether a text has the start of a call. In what a parser has left over, that's a broken call."""
+    return bool(_CALL_MARKUP.search(text))
+
+
+def collect_calls(content: str, found: Iterable[Mapping[str, Any]], *, is_broken: bool) -> ParsedCalls:
+    """Returns a reply from what a parser or server found. A call whose arguments aren't a JSON object is broken."""
+    calls = []
+    for call in found:
+        try:
+            calls += parse_tool_calls([dict(call)], "a reply")
+        except RowProblem:
+            is_broken = True
+    return ParsedCalls(content.strip() if calls else content, calls, is_broken)
+
+
+def number_calls(calls: Iterable[ToolCall], history: Iterable[Message] = ()) -> list[ToolCall]:
+    """Returns calls with IDs that depend only on how many came before them in the conversation."""
+    start = sum(len(message.get("tool_calls") or ()) for message in history)
+    return [  # Mistral's templates require nine characters
+        {"id": f"call{number:05}", "type": "function", "function": call["function"]}
+        for number, call in enumerate(calls, start)
+    ]
+
+
+def format_calls(calls: Iterable[ToolCall], history: Iterable[Message] = ()) -> list[dict[str, Any]]:
+    """Like `number_calls`, but in OpenAI's format, with the arguments as JSON text."""
+    return [
+        {**call, "function": {**call["function"], "arguments": dump_json(call["function"]["arguments"])}}
+        for call in number_calls(calls, history)
+    ]
 
 
 def find_misfit(call: ToolCall, tools: Sequence[Tool]) -> Misfit | None:

@@ -2,7 +2,7 @@
 
 import threading
 from collections.abc import Generator, Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
 from raylm.config.inference import InferenceConfig
@@ -12,6 +12,7 @@ from raylm.data.problems import RowProblem
 from raylm.data.schema import IMAGE_MARK
 from raylm.data.templates.resolve import find_reasoning_markers
 from raylm.data.tokenization.prompt_encoder import PromptEncoder
+from raylm.engines.call_reader import CallReader
 from raylm.engines.vllm_engine import load_engine_tokenizer
 from raylm.errors import RaylmError, first_line
 from raylm.inference.backends.protocol import Completion, Refusal, Reply, Request, add_system_prompt
@@ -54,6 +55,9 @@ class TextCodec:
         )
         markers = find_reasoning_markers(config.template, self.tokenizer, config.model, config.chat_template_kwargs)
         self._reader = CompletionReader(self.tokenizer, markers)
+        self.call_reader = CallReader(
+            self.tokenizer, config.model, config.template, config.chat_template_kwargs, config.fallback_template
+        )
         self._lock = threading.RLock()
         own_ends = list_eos_token_ids(self.tokenizer.eos_token_id)
         self.end_token_ids = sorted({*own_ends, *_read_end_token_ids(config), *self._encoder.stop_token_ids})
@@ -93,10 +97,10 @@ class TextCodec:
         stops = [*request.sampling.stop, *request.answer_stop]
         num_recent = 1 + max((len(stop.encode()) for stop in stops), default=0)  # a token has at least one byte
         has_stop = bool(stops and _find_first_stop(self._detokenize(token_ids[-num_recent:]), stops))
-        return has_stop and self.decode(request, prompt_ids, token_ids).finish_reason == "stop"
+        return has_stop and self.decode(replace(request, tools=()), prompt_ids, token_ids).finish_reason == "stop"
 
     def decode(self, request: Request, prompt_ids: Sequence[int], token_ids: Sequence[int]) -> Completion:
-        """Returns the completion that the generated tokens make up."""
+        """Returns the completion that the generated tokens make up, with its calls if the request has tools."""
         has_end_token = bool(token_ids) and token_ids[-1] in self.end_token_ids
         text_ids = token_ids[:-1] if has_end_token else token_ids
         # SentencePiece drops the space that starts a text, but a continuation needs it.
@@ -109,6 +113,8 @@ class TextCodec:
         opening_ids = [] if request.structured_outputs else prompt_ids
         with self._lock:
             parsed = self._reader.read(opening_ids, token_ids, text, stop=stop)
+            if calls := self.call_reader.read(opening_ids, text_ids, request.tools, stop=stop):
+                parsed = replace(parsed, calls=calls)
         has_ended = has_end_token or stop or _find_first_stop(parsed.answer, request.answer_stop)
         return Completion(text, parsed, "stop" if has_ended else "length", len(prompt_ids), len(token_ids), token_ids)
 
@@ -123,11 +129,12 @@ class TextCodec:
             if self.has_ended(request, prompt_ids, token_ids):
                 break
             if not self._reader.is_incomplete(token_ids, request.sampling.stop):
-                parsed = self.decode(request, prompt_ids, token_ids).parsed
+                parsed = self.decode(replace(request, tools=()), prompt_ids, token_ids).parsed
                 reply = Reply(parsed.answer, parsed.reasoning or "")
             yield reply
         completion = self.decode(request, prompt_ids, token_ids)
-        yield Reply(completion.parsed.answer, completion.parsed.reasoning or "", completion.finish_reason)
+        parsed = completion.parsed
+        yield Reply(parsed.answer, parsed.reasoning or "", completion.finish_reason, parsed.calls)
 
     def _detokenize(self, ids: Sequence[int]) -> str:
         with self._lock:

@@ -10,6 +10,7 @@ from raylm.config.engine import check_no_secrets
 from raylm.config.inference import InferenceConfig
 from raylm.data.formats.images import as_content_parts, as_data_url, locate_image
 from raylm.data.formats.reasoning import ParsedCompletion, parse_server_completion
+from raylm.data.formats.tool_calls import ParsedCalls, collect_calls, has_call_markup
 from raylm.data.inspection.convert import to_openai_format
 from raylm.data.problems import RowProblem
 from raylm.data.schema import Message
@@ -57,13 +58,16 @@ class ServerBackend:
             raise DataError("the conversation", str(problem)) from None
         content = ""
         thinking = ""
+        calls: dict[int, JsonObject] = {}
         is_cut_off = False
         reply = Reply()
         with closing(self._client.stream(_get_route(body), body)) as events:
             for choice in (choice for event in events for choice in event.get("choices") or ()):
                 if choice.get("finish_reason") in _FAILED_FINISHES:
                     raise ServingError(self._client.url, f"stopped the reply: {choice['finish_reason']}.")
-                part, reasoning = _read_message(choice.get("delta") or {"content": choice.get("text")})
+                delta = choice.get("delta") or {"content": choice.get("text")}
+                _add_call_parts(calls, delta.get("tool_calls") or ())
+                part, reasoning = _read_message({**delta, "tool_calls": None})
                 content += part
                 thinking += reasoning or ""
                 is_cut_off |= choice.get("finish_reason") == "length"
@@ -71,8 +75,10 @@ class ServerBackend:
                     parsed = self._parse(content)
                     reply = Reply(parsed.answer, parsed.reasoning or thinking)
                 yield reply
-        parsed = self._parse(content)
-        yield Reply(parsed.answer, parsed.reasoning or thinking, "length" if is_cut_off else "stop")
+        message = {"content": content, "tool_calls": list(calls.values())}
+        parsed = self._parse(_read_message(message)[0])
+        found = self._read_calls(message) if request.tools else None
+        yield Reply(parsed.answer, parsed.reasoning or thinking, "length" if is_cut_off else "stop", found)
 
     def close(self) -> None:
         """See `Engine.close`."""
@@ -171,6 +177,8 @@ class ServerBackend:
             raise ConfigError("logprobs", f"{self._client.url} doesn't return them.", "Remove it.")
         content, reasoning = (reply, None) if isinstance(reply, str) else _read_message(reply)
         parsed = self._parse(content, reasoning, is_truncated=finish_reason == "length")
+        if request.tools and not isinstance(reply, str):
+            parsed = replace(parsed, calls=self._read_calls(reply))
         usage = response.get("usage") or {}
         return Completion(
             text=self._remove_control_tokens(parsed.text if reasoning else content),
@@ -185,6 +193,12 @@ class ServerBackend:
         parsed = parse_server_completion(content, reasoning, is_truncated=is_truncated)
         answer = self._remove_control_tokens(parsed.answer)
         return ParsedCompletion(answer if parsed.reasoning is None else parsed.text, parsed.reasoning, answer)
+
+    def _read_calls(self, message: JsonObject) -> ParsedCalls:
+        content, reasoning = _read_message({**message, "tool_calls": None})
+        answer = parse_server_completion(content, reasoning, is_truncated=False).answer
+        calls = [{**_get_function(call), "id": call.get("id")} for call in message.get("tool_calls") or ()]
+        return collect_calls(self._remove_control_tokens(answer), calls, is_broken=has_call_markup(answer))
 
     def _remove_control_tokens(self, text: str) -> str:
         return _CONTROL_TOKEN.sub("", text) if self._client.is_vllm else text
@@ -219,13 +233,30 @@ def _read_message(message: JsonObject) -> tuple[str, str | None]:
     return "\n".join(filter(None, parts)), message.get("reasoning") or message.get("reasoning_content")
 
 
+def _add_call_parts(calls: dict[int, JsonObject], parts: Sequence[JsonObject]) -> None:
+    """Extends a stream's calls. Servers that send each call in one piece may leave out its index."""
+    for part in parts:
+        index = part.get("index")
+        call = calls.setdefault(len(calls) if index is None else index, {"function": {"name": "", "arguments": ""}})
+        call["id"] = call.get("id") or part.get("id")
+        function = part.get("function") or {}
+        call["function"]["name"] = call["function"]["name"] or function.get("name")
+        arguments = function.get("arguments") or ""
+        call["function"]["arguments"] += arguments if isinstance(arguments, str) else json.dumps(arguments)
+
+
+def _get_function(call: JsonObject) -> JsonObject:
+    """Returns a call's name and arguments. For a tool without parameters, some servers send no arguments."""
+    function = call.get("function") or {}
+    return {"name": function.get("name"), "arguments": function.get("arguments") or {}}
+
+
 def _format_tool_call(call: JsonObject) -> str:
     """Returns a tool call as Qwen and Hermes write it. The server has removed the model's own text."""
-    arguments = call["function"].get("arguments")
+    function = _get_function(call)
     with suppress(ValueError, TypeError):  # a truncated call stays text
-        arguments = json.loads(arguments)
-    text = json.dumps({"name": call["function"].get("name"), "arguments": arguments}, ensure_ascii=False)
-    return f"<tool_call>\n{text}\n</tool_call>"
+        function["arguments"] = json.loads(function["arguments"])
+    return f"<tool_call>\n{json.dumps(function, ensure_ascii=False)}\n</tool_call>"
 
 
 def _read_logprobs(logprobs: JsonObject, num_top: int) -> list[TokenLogprob]:
