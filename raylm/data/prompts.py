@@ -103,6 +103,7 @@ class DatasetPrompt:
         reference: Correct answers for a judge, from the row's key `reference`.
         expected: The row's own last assistant turn, continuation or chosen completion. Empty if there's none, or if
             that turn calls a tool or is excluded from training.
+        expected_call: That turn, if it calls a tool and isn't excluded from training.
         ignored_columns: The row's columns that have a value, but are neither in the prompt nor in `expected`.
     """
 
@@ -113,6 +114,7 @@ class DatasetPrompt:
     text: str | None = None
     reference: JsonValue = None
     expected: str = ""
+    expected_call: Message | None = None
     ignored_columns: tuple[str, ...] = field(default=(), compare=False)
 
     def list_messages(self) -> list[Message]:
@@ -216,8 +218,11 @@ class PromptParser:
             messages = [{"role": "system", "content": self.system}, *messages]
         positions = _find_completion_positions(messages, turns)
         last_position = positions[-1]
+        answers = parsed.fields["chosen"] if parsed.kind == "preference" else []
         if last_position < len(messages):
-            expected = _get_text_answer(messages[last_position])
+            answers = messages[last_position:]
+            expected = _get_text_answer(answers[0])
+        is_call = answers and answers[0].get("tool_calls") and answers[0].get("train", True)
         for message in messages:
             message.pop("train", None)
         template_variables = {}
@@ -230,6 +235,7 @@ class PromptParser:
             tools=tuple(tools or ()),
             chat_template_kwargs=template_variables,
             expected=expected,
+            expected_call=answers[0] if is_call else None,
         )
 
     def select_other_columns(
@@ -242,7 +248,8 @@ class PromptParser:
             loaded: The same row from `load`.
         """
         aliases = self.file.aliases if self.file else {}
-        written = _PROMPT_KEYS | _ANSWER_KEYS if prompt.expected and prompt.reference is None else _PROMPT_KEYS
+        has_answer = prompt.expected or prompt.expected_call
+        written = _PROMPT_KEYS | _ANSWER_KEYS if has_answer and prompt.reference is None else _PROMPT_KEYS
         kept = [name for name in loaded if name in prompt.ignored_columns or aliases.get(name, name) not in written]
         touched = (original.keys() & self.columns.keys()) | get_mapped_columns(self.columns, original)
         partly_used = (touched & original.keys()) - get_mapped_names(self.columns)  # replaced, or read by a path

@@ -30,6 +30,7 @@ from raylm.utils.formatting import shorten_text
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
+    from vllm import CompletionOutput
 
 logger = logging.getLogger(__name__)
 
@@ -78,6 +79,13 @@ class CallReader:
             stop: The stop string that ended the completion.
         """
         return self._parse(prompt_ids, token_ids, tools, stop) if tools and self._is_trusted else None
+
+    def read_output(
+        self, prompt_ids: Sequence[int], output: "CompletionOutput", tools: Sequence[Tool]
+    ) -> ParsedCalls | None:
+        """Like `read`, for a finished vLLM output."""
+        stop = output.stop_reason if isinstance(output.stop_reason, str) else ""
+        return self.read(prompt_ids, output.token_ids, tools, stop=stop)
 
     def check(self, references: Iterable[ReferenceCalls] = ()) -> None:
         """Raises ModelError unless a parser reads back these calls as the template writes them.

@@ -1,10 +1,11 @@
 """`raylm generate`: plans an engine, and gives it to the job that reads rows and writes their completions (job.py)."""
 
+import itertools
 import logging
 import math
 import tempfile
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -13,6 +14,7 @@ from raylm.config.generate import GenerateConfig
 from raylm.data.dataset import Use
 from raylm.data.prompts import NO_REWARDS, check_prompt_columns
 from raylm.data.tokenization.source import TokenizerSource
+from raylm.engines.call_reader import ReferenceCalls
 from raylm.engines.vllm_engine import (
     load_rope_overrides,
 )
@@ -20,9 +22,10 @@ from raylm.errors import ConfigError, EngineStartError
 from raylm.inference.answers import AnswerReader
 from raylm.inference.backends.client import get_concurrency, identify_served_model, strip_url_secrets
 from raylm.inference.batches import JobInput
+from raylm.inference.checks import check_call_parser
 from raylm.inference.dataframes import DataFrameReader
 from raylm.inference.fingerprint import fingerprint_inference
-from raylm.inference.generate_stage import BatchGenerator, GenerateStage, select_results
+from raylm.inference.generate_stage import BatchGenerator, GenerateStage, build_prompt_parser, select_results
 from raylm.inference.job import Compute, Job, check_paths, open_input, run_job
 from raylm.inference.launch import log_loading, open_engine
 from raylm.inference.lengths import choose_max_tokens
@@ -51,6 +54,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 _MAX_CALLS = 256
+_MAX_CHECKED_ROWS = 200
 _DEFAULT_MAX_NUM_SEQS = {"cpu": 256, "gpu": 1024}
 """vLLM's default `max_num_seqs` on a large device. More requests would only wait in the engine."""
 _CUT_OFF_ADVICE = {
@@ -153,6 +157,7 @@ def check_generation(config: GenerateConfig) -> CheckedGeneration:
         arguments = config.engine_arguments
         rope_overrides = load_rope_overrides(config.model, config.rope, arguments)
         check_lengths(config.model, config.max_model_len, arguments, rope_overrides, max_tokens=config.max_tokens or 0)
+        check_call_parser(config, list(_iterate_reference_calls(config, rows)))
     return CheckedGeneration(config.replace({"max_tokens": max_tokens}), plan, rows)
 
 
@@ -210,6 +215,17 @@ def reply_to_prompts(config: GenerateConfig) -> GenerateResult:
     for note in _describe_cut_off(result):  # the result prints only the replies, so that they can be piped
         logger.warning("%s", note)
     return replace(result, output=None)
+
+
+def _iterate_reference_calls(config: GenerateConfig, rows: JobInput) -> Iterator[ReferenceCalls]:
+    """Yields the calls that the input's first rows end in."""
+    parsers = [build_prompt_parser(config, file) for file in rows.files]
+    first_rows = ((parser, raw) for number, parser in enumerate(parsers) for raw in rows.read_rows(number))
+    for parser, raw in itertools.islice(first_rows, min(rows.num_first_rows, _MAX_CHECKED_ROWS)):
+        with suppress(Exception):  # a bad row gets its error in the output
+            prompt = parser.build_prompt(parser.load(raw.text or ""), raw.format)
+            if prompt.tools and prompt.expected_call:
+                yield prompt.expected_call["tool_calls"], prompt.tools
 
 
 def _describe_cut_off(result: GenerateResult) -> list[str]:

@@ -13,6 +13,7 @@ from raylm.data.detection.resolve import SourceFile
 from raylm.data.files.readers import format_position
 from raylm.data.formats.images import as_content_parts, locate_message_images
 from raylm.data.formats.reasoning import build_completion_fields
+from raylm.data.formats.tool_calls import build_call_fields, format_calls, number_calls
 from raylm.data.inspection.convert import choose_output_name
 from raylm.data.problems import RowProblem, as_row_problem
 from raylm.data.prompts import NO_REWARDS, DatasetPrompt, PromptParser, get_row_id, reject_empty_prompt
@@ -31,6 +32,9 @@ _RESULT_FIELDS = (
     "completions",
     "final_answer",
     "full_completion",
+    "tool_calls",
+    "text_without_calls",
+    "has_broken_call",
     "finish_reason",
     "completion_tokens",
     "token_ids",
@@ -85,7 +89,14 @@ class _PendingRow:
         if self.prompt and self.needs_turn:
             position = self.prompt.completion_positions[len(self.turns) - 1]
             next_position = self.prompt.completion_positions[len(self.turns)]
-            self.history.append({"role": "assistant", "content": self.turns[-1][0].parsed.answer})
+            parsed = self.turns[-1][0].parsed
+            turn: Message = {"role": "assistant", "content": parsed.answer}
+            if parsed.calls and parsed.calls.tool_calls:
+                turn |= {
+                    "content": parsed.calls.content,
+                    "tool_calls": number_calls(parsed.calls.tool_calls, self.history),
+                }
+            self.history.append(turn)
             self.history += self.prompt.messages[position + 1 : next_position]
 
 
@@ -224,25 +235,28 @@ class BatchGenerator:
                 line["reference"] = prompt.reference
             elif prompt.expected:
                 line["reference"] = prompt.expected
+            elif turn := prompt.expected_call:
+                line["reference"] = {**turn, "tool_calls": format_calls(turn["tool_calls"], row.history)}
         for name, value in row.columns.items():
             if name not in line or name in row.source_fields or line[name] != value:
                 line[choose_output_name(name, row.columns)] = value
         if row.error:
             line |= {"completion": None, **row.error}
         else:
-            completions = [self._format_completion(completion) for completion in row.turns[-1]]
+            completions = [self._format_completion(completion, row.history) for completion in row.turns[-1]]
             line |= completions[0] if self._config.n == 1 else {"completions": completions}
             line["prompt_tokens"] = row.turns[-1][0].prompt_tokens
-        if self._config.turns == "all" and row.turns:
+        if self._config.turns == "all" and prompt and row.turns:
             line["turns"] = [
-                {**self._format_completion(completion), "prompt_tokens": completion.prompt_tokens}
-                for (completion,) in row.turns
+                {**self._format_completion(completion, row.history[:end]), "prompt_tokens": completion.prompt_tokens}
+                for (completion,), end in zip(row.turns, prompt.completion_positions or [0], strict=False)
             ]
         return line
 
-    def _format_completion(self, completion: Completion) -> Line:
+    def _format_completion(self, completion: Completion, history: Sequence[Message]) -> Line:
         fields: Line = {
             **build_completion_fields(completion.text, completion.parsed),
+            **build_call_fields(completion.parsed.calls, history),
             "finish_reason": completion.finish_reason,
             "completion_tokens": completion.completion_tokens,
         }

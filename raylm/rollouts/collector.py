@@ -273,6 +273,7 @@ class RolloutCollector:
                 [rollout.turns or rollout.text for rollout in group],
                 [_list_sampled_ids(rollout) for rollout in group],
                 [rollout.outcome for rollout in group if rollout.outcome],
+                [rollout.calls for rollout in group],
             )
             for prompt, group in zip(prompts, rollouts, strict=True)
         ]

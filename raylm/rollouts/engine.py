@@ -1,6 +1,7 @@
 """A vLLM engine in a Ray actor that generates rollouts with the trainer's current weights."""
 
 import asyncio
+import json
 import logging
 import math
 import os
@@ -21,7 +22,10 @@ from raylm.config.train import TrainConfig
 from raylm.console.worker_log import log_actor_to_events
 from raylm.data.files.readers import format_position
 from raylm.data.formats.reasoning import CompletionReader
+from raylm.data.formats.tool_calls import ParsedCalls
+from raylm.data.prompts import get_offered_tools
 from raylm.data.templates.resolve import collect_end_token_ids, find_reasoning_markers
+from raylm.engines.call_reader import CallReader
 from raylm.engines.defaults import ROLLOUT_GPU_SHARE, fit_gpu_share
 from raylm.engines.footprint import read_footprint
 from raylm.engines.fp32_support import FP32_NAMES
@@ -89,6 +93,8 @@ class Rollout(NamedTuple):
     """All messages after the prompt. None without an agent or environment."""
     outcome: AgentOutcome | None = None
     """The agent's or environment's outcome."""
+    calls: ParsedCalls | None = None
+    """The tool calls of all its completions. None unless tools were offered and calls can be read."""
 
     @property
     def num_tokens(self) -> int:
@@ -391,6 +397,12 @@ class RolloutEngine:
         markers = find_reasoning_markers(data.template, self._tokenizer, self._config.model.path, data.template_options)
         return CompletionReader(self._tokenizer, markers)
 
+    @cached_property
+    def _call_reader(self) -> CallReader:
+        data = self._config.data
+        name = self._config.model.path
+        return CallReader(self._tokenizer, name, data.template, data.template_options, data.fallback_template)
+
     async def _sample(self, request: RolloutRequest) -> list[Rollout]:
         requested = make_final_only_params(n=request.num_generations)
         params = self._make_sampling_params(requested, request.key)
@@ -400,11 +412,13 @@ class RolloutEngine:
         outputs = [
             output async for output in self._engine.generate({"prompt_token_ids": list(ids)}, params, uuid4().hex)
         ]
+        tools = get_offered_tools(json.loads(request.prompt.row))
         rollouts = []
         for completion in sorted(outputs[-1].outputs, key=lambda completion: completion.index):
             text = self._reader.read_output(ids, completion).text
             sequence = RolloutSequence(ids).with_completion(completion)
-            rollouts.append(Rollout([sequence], text, completion.finish_reason == "length"))
+            calls = self._call_reader.read_output(ids, completion, tools)
+            rollouts.append(Rollout([sequence], text, completion.finish_reason == "length", calls=calls))
         return rollouts
 
     async def _converse(self, request: RolloutRequest, runner: AgentRunner) -> list[Rollout]:
@@ -420,6 +434,7 @@ class RolloutEngine:
             make_call_params,
             self._reader,
             max_tokens=self._rollout_config.completion_tokens,
+            call_reader=self._call_reader,
         )
         with self._server.serve_conversation(conversation) as base_url:
             outcome = await runner.run(request.prompt.row, base_url, derive_seeds(request, self._config))
@@ -431,7 +446,7 @@ class RolloutEngine:
             conversation.messages if self._rollout_config.agent else conversation.turns
         )  # an agent writes its prompt
         text = "\n".join(map(describe_message, messages))
-        return [Rollout(conversation.sequences, text, is_truncated, conversation.turns, outcome)]
+        return [Rollout(conversation.sequences, text, is_truncated, conversation.turns, outcome, conversation.calls)]
 
     def _make_sampling_params(self, requested: "SamplingParams", key: str | None) -> "SamplingParams":
         """Returns the sampling parameters for those that a client has requested. Drops `top_p` and similar settings,

@@ -474,6 +474,7 @@ def test_a_lost_engine_is_replaced(
 
     monkeypatch.delattr(RolloutEngine, "_reader")  # the class is pickled by value, and a cached property has a lock
     monkeypatch.delattr(RolloutEngine, "_engine")
+    monkeypatch.delattr(RolloutEngine, "_call_reader")
     monkeypatch.setattr("raylm.rollouts.engine.RolloutEngine", Engine)
     config = online_config(tiny_model_dir, tmp_path, functions)
     engines = EnginePool(start_engines(config, use_gpu=False, gpu_fraction=1.0, send=partial(append_event, tmp_path)))

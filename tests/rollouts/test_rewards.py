@@ -20,6 +20,7 @@ from raylm.config.shared import ModelConfig
 from raylm.data.dataset import FileDataset
 from raylm.data.detection.resolve import SourceFile
 from raylm.data.formats.reasoning import ReasoningMarkers
+from raylm.data.formats.tool_calls import ParsedCalls
 from raylm.data.prompts import NO_REWARDS, PromptOptions
 from raylm.data.tokenization.raw_tables import RAW_SCHEMA
 from raylm.data.tokenization.source import TokenizerSource
@@ -164,6 +165,19 @@ def test_functions_get_completions_with_thinking_and_final_answers_without(tmp_p
     check_reward_arguments(RolloutConfig(rewards=path), row("a"))
     scorer = FunctionScorer(path, [ReasoningMarkers("((", "))")])
     assert rate(scorer, RolloutGroup(row("a"), ["((x)) yes", "((x", "no"])) == [903, 300, 202]
+
+
+def test_functions_get_tool_calls_unless_they_cant_be_read(tmp_path: Path) -> None:
+    body = """[sum(call["function"]["arguments"] == '{"a": 2}' for call in calls) for calls in tool_calls]"""
+    (tmp_path / "calls.py").write_text(f"def count(tool_calls):\n    return {body}\n")
+    path = f"{tmp_path}/calls.py:count"
+    check_reward_arguments(RolloutConfig(rewards=path), row("a"))
+    with_tools = json.dumps({**json.loads(row("a")), "template_input": {"tools": ["add"]}})
+    call = {"type": "function", "function": {"name": "add", "arguments": {"a": 2}}}
+    calls = [ParsedCalls("", [call, call]), ParsedCalls("no")]
+    assert rate(FunctionScorer(path), RolloutGroup(with_tools, ["x", "no"], calls=calls)) == [2, 0]
+    assert rate(FunctionScorer(path), RolloutGroup(row("a"), ["x"])) == [0]
+    assert "tool_calls" in FunctionScorer(path).score(RolloutGroup(with_tools, ["x"]))[0].problem
 
 
 def test_arguments_must_be_columns_of_the_dataset(functions: Path) -> None:

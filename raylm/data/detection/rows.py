@@ -18,6 +18,7 @@ from raylm.data.formats.parse import choose_format, parse_row
 from raylm.data.formats.parsed_row import ParsedRow
 from raylm.data.formats.preference_pairs import classify_row
 from raylm.data.formats.reasoning import split_reasoning
+from raylm.data.formats.tool_calls import get_call_turn
 from raylm.data.formats.unclear_answers import check_answers
 from raylm.data.problems import DropReason, RowProblem, UnusedRow, as_row_problem, list_bad_rows
 from raylm.data.row_json import PROBLEM_MARK
@@ -159,6 +160,8 @@ def _convert_generated_row(row: dict[str, Any]) -> dict[str, Any]:
     if is_single and row["finish_reason"] == "length":
         problem = "has a completion that was truncated at max_tokens. Regenerate it with a higher limit."
         raise UnusedRow(DropReason.CUT, problem)
+    if is_single and row.get("has_broken_call"):
+        raise UnusedRow(DropReason.UNREADABLE, "has a generated tool call that can't be read.")
     if "prompt_tokens" not in row or not (is_single or "completions" in row):
         return row
     if "completions" in row:
@@ -177,6 +180,11 @@ def _build_assistant_turn(row: Mapping[str, Any]) -> dict[str, Any]:
     Raises:
         UnusedRow: It has only thinking.
     """
+    if turn := get_call_turn(row):
+        parts = split_reasoning(row.get("full_completion") or row["completion"])
+        if parts.reasoning is not None and parts.text.lstrip().startswith("<think>"):
+            return {**turn, "content": parts.text.removesuffix(parts.answer) + turn["content"]}
+        return {**turn, "reasoning": parts.reasoning}
     if not isinstance(row.get("final_answer"), str):
         return {"role": "assistant", "content": row["completion"]}
     if not row["final_answer"].strip():

@@ -80,6 +80,25 @@ def format_calls(calls: Iterable[ToolCall], history: Iterable[Message] = ()) -> 
     ]
 
 
+def build_call_fields(calls: ParsedCalls | None, history: Iterable[Message]) -> dict[str, Any]:
+    """Returns the `raylm generate` output fields for a completion's calls (docs/generate.md)."""
+    if calls is None:
+        return {}
+    fields: dict[str, Any] = {"tool_calls": format_calls(calls.tool_calls, history)}
+    if calls.tool_calls:
+        fields["text_without_calls"] = calls.content
+    if calls.is_broken:
+        fields["has_broken_call"] = True
+    return fields
+
+
+def get_call_turn(line: Mapping[str, Any]) -> Message | None:
+    """Returns the turn in a `build_call_fields` result, without thinking. None if it has no calls."""
+    if not line.get("tool_calls") or "text_without_calls" not in line:
+        return None
+    return {"role": "assistant", "content": line["text_without_calls"] or "", "tool_calls": line["tool_calls"]}
+
+
 def find_misfit(call: ToolCall, tools: Sequence[Tool]) -> Misfit | None:
     """Returns why a call doesn't fit the offered tools, or None.
 

@@ -30,6 +30,7 @@ _TEXT_ONLY = "To convert only the text, pass '{path: FILE, columns: {images: []}
 _OUTPUT_NAMES = re.compile(
     "id|file|row|prompt|messages|tools|turns|reference|completions?|full_completion|final_answer|finish_reason"
     "|(prompt|completion)_tokens|token_ids|logprobs|error|error_kind|label|scores?|chosen(_messages)?|rejected_response"
+    "|tool_calls|text_without_calls|has_broken_call"
 )
 """Names that mean something in `generate`'s output. With a `label`, a line would train as a rated completion."""
 

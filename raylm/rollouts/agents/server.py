@@ -17,11 +17,14 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from raylm.config.data import DataConfig
 from raylm.data.formats.reasoning import CompletionReader, ParsedCompletion
+from raylm.data.formats.tool_calls import ParsedCalls
+from raylm.data.schema import Tool
 from raylm.data.templates.resolve import load_chat_template
+from raylm.engines.call_reader import CallReader
 from raylm.engines.engine_hooks import Generate, get_reasoning_parser, wrap_generate
 from raylm.engines.openai_app import build_openai_app, make_default_server_args, remove_unsafe_routes
 from raylm.engines.reasoning_parser import register_reasoning_parser
-from raylm.engines.tool_parsers import detect_tool_parser
+from raylm.engines.tool_parsers import detect_template_parser
 from raylm.engines.vllm_engine import copy_as_final_only
 from raylm.engines.vllm_errors import make_validation_error
 from raylm.rollouts.agents.protocol import CONTEXT_IS_FULL, URL_IS_CLOSED
@@ -95,7 +98,12 @@ class ConversationRecorder:
         reader: CompletionReader,
         *,
         max_tokens: int,
+        call_reader: CallReader | None = None,
     ) -> None:
+        self._call_reader = call_reader
+        self._tools: list[Tool] = []
+        self.calls: ParsedCalls | None = None
+        """The tool calls of all completions so far, with the last one's content."""
         self._max_tokens = max_tokens
         self._agent_limits: list[int] = []
         """Limits below `max_tokens` that the agent has set. A completion of such a length is not truncated."""
@@ -134,7 +142,11 @@ class ConversationRecorder:
         return self.messages[self._num_prompt_messages :]
 
     def record_request(self, content: dict[str, Any]) -> None:
-        """Records a request's messages and completion token limit."""
+        """Records a request's messages, tools and completion token limit."""
+        tools = content.get("tools")
+        self._tools = (
+            [_as_chat_tool(tool) for tool in tools if isinstance(tool, dict)] if isinstance(tools, list) else []
+        )
         limits = [content.get(key) for key in _LIMIT_KEYS]
         self._agent_limits += [limit for limit in limits if isinstance(limit, int) and limit < self._max_tokens]
         messages = content.get("messages") or content.get("input")
@@ -154,6 +166,7 @@ class ConversationRecorder:
             raise make_validation_error(
                 "Training allows one completion per request, with no images, structured outputs or forced calls."
             )
+        tools = self._tools
         number = self._num_calls
         self._num_calls += 1
         continued_call, sequence = self._find_continued_call(prompt["prompt_token_ids"])
@@ -164,6 +177,10 @@ class ConversationRecorder:
             if generated.finish_reason:
                 completion = self._reader.read_output(prompt_ids, generated)
                 self._completions.append((generated.text, completion))
+                if self._call_reader and (calls := self._call_reader.read_output(prompt_ids, generated, tools)):
+                    earlier = self.calls or ParsedCalls("")
+                    is_broken = earlier.is_broken or calls.is_broken
+                    self.calls = ParsedCalls(calls.content, [*earlier.tool_calls, *calls.tool_calls], is_broken)
                 self._completed_messages = self._messages
                 self._add_call(continued_call, sequence.with_completion(generated))
                 self.text = completion.text
@@ -194,6 +211,14 @@ class ConversationRecorder:
     def _decode(self, ids: list[int]) -> str:
         text: str = self._tokenizer.decode(ids, skip_special_tokens=False, clean_up_tokenization_spaces=False)
         return text
+
+
+def _as_chat_tool(tool: dict[str, Any]) -> Tool:
+    """Returns a tool of the Responses or Messages API in the form of chat completions."""
+    if "function" in tool:
+        return tool
+    parameters = tool.get("parameters") or tool.get("input_schema")
+    return {"type": "function", "function": {"name": tool.get("name"), "parameters": parameters}}
 
 
 def _restore_reasoning(messages: list[dict[str, Any]], completions: list[ParsedCompletion]) -> list[dict[str, Any]]:
@@ -314,8 +339,7 @@ class AgentServer:
 def resolve_template_and_parser(tokenizer: "PreTrainedTokenizerBase", data: DataConfig) -> tuple[str, str | None]:
     """Returns the training chat template and vLLM's tool call parser for it (None if the format is unknown)."""
     loaded = load_chat_template(data.template, tokenizer, _MODEL, data.template_options, data.fallback_template)
-    template = loaded.to_jinja(data.system)
-    return template, detect_tool_parser(template, json.dumps(list(tokenizer.get_added_vocab()), ensure_ascii=False))
+    return loaded.to_jinja(data.system), detect_template_parser(loaded, tokenizer)
 
 
 async def start_agent_server(engine: "AsyncLLM", tokenizer: "PreTrainedTokenizerBase", data: DataConfig) -> AgentServer:

@@ -10,11 +10,18 @@ import pytest
 from PIL import Image
 
 import raylm
+from raylm.config.generate import GenerateConfig
 from raylm.config.inference import InferenceConfig, SamplingConfig
+from raylm.data.detection.resolve import list_files
+from raylm.data.files.readers import read_rows
+from raylm.data.formats.tool_calls import ParsedCalls
+from raylm.data.problems import UnusedRow
+from raylm.data.prompts import parse_completions
 from raylm.data.schema import IMAGE_MARK
 from raylm.errors import ConfigError, ServingError
 from raylm.inference.backends.protocol import Refusal, Request, TokenLogprob
 from raylm.inference.backends.server_backend import ServerBackend
+from raylm.inference.score_stage import parse_answered_row
 from tests.inference.backends.scripted_server import Reply, Script, answer, error, listing, serve_script
 
 QUESTION = Request([{"role": "user", "content": "2 + 2?"}], SamplingConfig(max_tokens=9))
@@ -123,3 +130,57 @@ def test_other_servers_than_vllm_take_only_a_json_schema(script: Script) -> None
     assert script.requests[-1]["response_format"]["json_schema"]["schema"] == {"type": "object"}
     with pytest.raises(ConfigError, match=r"^structured_outputs:"):
         complete(script, structured_outputs={"regex": "4"})
+
+
+TOOLS = [{"type": "function", "function": {"name": "add", "parameters": {"type": "object"}}}]
+ADD = {"type": "function", "function": {"name": "add", "arguments": {"a": 2}}, "id": "x"}
+
+
+def write_call(arguments: str) -> dict[str, Any]:
+    return {"id": "x", "type": "function", "function": {"name": "add", "arguments": arguments}}
+
+
+@pytest.mark.parametrize(
+    ("content", "arguments", "expected"),
+    [
+        ("Sure.\n", ['{"a": 2}', '{"a":2}'], ParsedCalls("Sure.", [ADD, ADD])),
+        ("<think><tool_call></think>4", [], ParsedCalls("4", [])),
+        ("", ['{"a": 2}', '{"a": '], ParsedCalls("", [ADD], is_broken=True)),
+        ("<|python_tag|>add(", [], ParsedCalls("add(", [], is_broken=True)),
+    ],
+)
+def test_calls_are_the_same_whether_or_not_they_are_streamed(
+    script: Script, content: str, arguments: list[str], expected: ParsedCalls
+) -> None:
+    script.reply = lambda _: answer(content, tool_calls=list(map(write_call, arguments)))
+    parsed = complete(script, tools=TOOLS).parsed
+    assert parsed.calls == expected
+    assert complete(script).parsed.calls is None
+    deltas: list[dict[str, Any]] = [{"content": content}]
+    for index, text in enumerate(arguments):
+        deltas.append({"tool_calls": [{"index": index, **write_call("")}]})
+        deltas += [{"tool_calls": [{"index": index, "function": {"arguments": letter}}]} for letter in text]
+    script.reply = lambda _: (200, [{"choices": [{"delta": delta}]} for delta in deltas])
+    *_, last = ServerBackend(InferenceConfig(model=script.url)).stream(replace(QUESTION, tools=TOOLS))
+    assert (last.answer, last.calls) == (parsed.answer, expected)
+
+
+def test_generated_calls_train_and_score_as_calls(script: Script, tmp_path: Path) -> None:
+    own = {"role": "assistant", "content": "", "tool_calls": [write_call('{"a": 1}')]}
+    rows = [{"messages": [{"role": "user", "content": text}, own], "tools": TOOLS} for text in ("good", "broken")]
+    (tmp_path / "rows.jsonl").write_text("\n".join(map(json.dumps, rows)))
+    script.reply = lambda text: answer("Sure.", tool_calls=[write_call('{"a": 2}' if "good" in text else "{")])
+    output = str(tmp_path / "out.jsonl")
+    result = raylm.generate(script.url, data=str(tmp_path / "rows.jsonl"), output=output)
+    good, broken = map(json.loads, Path(output).read_text().splitlines())
+    assert good["reference"] == {**own, "tool_calls": [{**write_call('{"a": 1}'), "id": "call00000"}]}
+    assert good["tool_calls"] == [{**write_call('{"a": 2}'), "id": "call00000"}]
+    assert (broken["tool_calls"], broken["has_broken_call"]) == ([], True)
+    assert list(map(len, result.dataframe["tool_calls"])) == [1, 0]
+    (file,) = list_files(GenerateConfig.model_validate({"model": "m", "data": output}).data)
+    good_row, broken_row = read_rows(output)
+    turn = {"role": "assistant", "content": "Sure.", "tool_calls": [{**ADD, "id": "call00000"}]}
+    for (parsed,) in (parse_completions(good_row, file, {}), parse_answered_row(good_row, file)):
+        assert parsed.fields["messages"][-1] == turn
+    with pytest.raises(UnusedRow, match="can't be read"):
+        parse_completions(broken_row, file, {})

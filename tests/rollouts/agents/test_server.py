@@ -11,6 +11,7 @@ from vllm.outputs import CompletionOutput, WeightVersionSpan
 from vllm.sampling_params import RequestOutputKind, SamplingParams
 
 from raylm.data.formats.reasoning import CompletionReader
+from raylm.engines.call_reader import CallReader
 from raylm.rollouts.agents.server import ConversationRecorder, RolloutSequence
 
 PARTIAL = SamplingParams(output_kind=RequestOutputKind.DELTA)
@@ -44,7 +45,11 @@ def ask(tokenizer: Any) -> Any:
     """A conversation, and a function that requests a completion of messages. It returns the prompt of the engine."""
     engine = Engine(tokenizer)
     conversation = ConversationRecorder(
-        tokenizer, lambda params, number: params, CompletionReader(tokenizer), max_tokens=8
+        tokenizer,
+        lambda params, number: params,
+        CompletionReader(tokenizer),
+        max_tokens=8,
+        call_reader=CallReader(tokenizer, "tiny", "qwen2_5", {}),
     )
 
     def call(texts: list[str], completion: str, params: SamplingParams = SamplingParams(), **body: int) -> str:  # noqa: B008
@@ -62,6 +67,15 @@ def ask(tokenizer: Any) -> Any:
         return engine.prompts[-1]
 
     return SimpleNamespace(conversation=conversation, call=call, ids=engine.ids)
+
+
+def test_a_conversation_has_the_calls_of_all_its_completions(ask: Any) -> None:
+    written = '<tool_call>{"name": "add", "arguments": {}}</tool_call>'
+    ask.call(["hello"], written)
+    assert ask.conversation.calls is None
+    for completion in (written, "yes", written):
+        ask.call(["hello"], completion, tools=[{"name": "add", "input_schema": {"type": "object"}}])
+    assert [call["function"]["name"] for call in ask.conversation.calls.tool_calls] == ["add", "add"]
 
 
 def sampled(tokenizer: Any, tokens: RolloutSequence) -> str:
