@@ -158,11 +158,7 @@ class CallReader:
         name = self._parser_name
         if reason := explain_missing_vllm():
             raise self._refuse("that takes vLLM's parsers, and vLLM isn't installed.", reason)
-        from vllm.parser import ParserManager
-
-        for package in ("vllm.parser", "vllm.tool_parsers"):  # they log a traceback for each broken call
-            logging.getLogger(package).setLevel(logging.CRITICAL)
-        return ParserManager.get_parser(tool_parser_name=name, enable_auto_tools=True)
+        return _import_parser(name)
 
     @cached_property
     def _parser_name(self) -> str:
@@ -204,6 +200,20 @@ class CallReader:
 
     def _refuse(self, reason: str, remedy: str) -> ModelError:
         return ModelError(self._name, f"its tool calls can't be read: {reason}", remedy)
+
+
+def _import_parser(name: str) -> Any:
+    """Keeps vLLM quiet, since it logs to stdout: notes as it's imported, and a traceback for each broken call."""
+    disabled = logging.root.manager.disable
+    logging.disable(logging.WARNING)
+    try:
+        from vllm.parser import ParserManager
+
+        for package in ("vllm.parser", "vllm.tool_parsers"):
+            logging.getLogger(package).setLevel(logging.CRITICAL)
+        return ParserManager.get_parser(tool_parser_name=name, enable_auto_tools=True)
+    finally:
+        logging.disable(disabled)
 
 
 def _list_functions(calls: Sequence[ToolCall]) -> list[Any]:

@@ -12,11 +12,12 @@ from raylm.config.generate import GenerateConfig
 from raylm.data.detection.resolve import SourceFile
 from raylm.data.files.readers import format_position
 from raylm.data.formats.images import as_content_parts, locate_message_images
-from raylm.data.formats.reasoning import build_completion_fields
+from raylm.data.formats.reasoning import ParsedCompletion, build_completion_fields
 from raylm.data.formats.tool_calls import build_call_fields, format_calls, number_calls
 from raylm.data.inspection.convert import choose_output_name
 from raylm.data.problems import RowProblem, as_row_problem
 from raylm.data.prompts import NO_REWARDS, DatasetPrompt, PromptParser, get_row_id, reject_empty_prompt
+from raylm.data.row_json import dump_json
 from raylm.data.schema import Message
 from raylm.errors import DataError
 from raylm.inference.answers import AnswerReader, Line, ResultBatch
@@ -89,15 +90,18 @@ class _PendingRow:
         if self.prompt and self.needs_turn:
             position = self.prompt.completion_positions[len(self.turns) - 1]
             next_position = self.prompt.completion_positions[len(self.turns)]
-            parsed = self.turns[-1][0].parsed
-            turn: Message = {"role": "assistant", "content": parsed.answer}
-            if parsed.calls and parsed.calls.tool_calls:
-                turn |= {
-                    "content": parsed.calls.content,
-                    "tool_calls": number_calls(parsed.calls.tool_calls, self.history),
-                }
-            self.history.append(turn)
-            self.history += self.prompt.messages[position + 1 : next_position]
+            self._extend_history(self.turns[-1][0].parsed, self.prompt.messages[position + 1 : next_position])
+
+    def _extend_history(self, parsed: ParsedCompletion, following: Sequence[Message]) -> None:
+        """Adds a generated turn and the row's messages after it, whose tool results now answer its calls."""
+        turn: Message = {"role": "assistant", "content": parsed.answer}
+        if parsed.calls and parsed.calls.tool_calls:
+            turn |= {"content": parsed.calls.content, "tool_calls": number_calls(parsed.calls.tool_calls, self.history)}
+        self.history.append(turn)
+        calls = iter(turn.get("tool_calls", ()))
+        for message in following:
+            call = next(calls, None) if message["role"] == "tool" else None
+            self.history.append({**message, "tool_call_id": call["id"]} if call else message)
 
 
 class GenerateStage(Stage):
@@ -235,8 +239,8 @@ class BatchGenerator:
                 line["reference"] = prompt.reference
             elif prompt.expected:
                 line["reference"] = prompt.expected
-            elif turn := prompt.expected_call:
-                line["reference"] = {**turn, "tool_calls": format_calls(turn["tool_calls"], row.history)}
+            elif turn := prompt.expected_call:  # as text, since Arrow needs one type per column
+                line["reference"] = dump_json({**turn, "tool_calls": format_calls(turn["tool_calls"], row.history)})
         for name, value in row.columns.items():
             if name not in line or name in row.source_fields or line[name] != value:
                 line[choose_output_name(name, row.columns)] = value

@@ -18,7 +18,7 @@ from raylm.data.formats.renaming import rename_columns
 from raylm.data.formats.tool_calls import get_call_turn
 from raylm.data.problems import RowProblem, as_row_problem
 from raylm.data.prompts import parse_completions, reject_empty_prompt
-from raylm.data.schema import Message, build_conversation, format_as_text, parse_messages, parse_tool_calls
+from raylm.data.schema import build_conversation, format_as_text, parse_messages
 from raylm.inference.answers import Line, ResultBatch
 from raylm.inference.batches import InputRow, RowBatch
 from raylm.inference.stage import Stage
@@ -182,9 +182,9 @@ def _parse_generated_row(row: Any) -> list[ParsedRow]:
     if history and history[-1]["role"] == "assistant" and "prompt_tokens" not in row:
         remedy = "Remove the one that you don't want to score, or score a .jsonl output of raylm generate."
         raise RowProblem("has an answer at the end of its messages, and another next to them.", remedy)
-    turns: list[Message] = [{"role": "assistant", "content": text or ""} for text in texts]
-    for position, completion in enumerate(completions):
-        if call := get_call_turn(completion):
-            turns[position] = {**call, "tool_calls": parse_tool_calls(call["tool_calls"], "its completion")}
+    turns = [
+        get_call_turn(completion) or {"role": "assistant", "content": text or ""}
+        for completion, text in zip(completions, texts, strict=True)
+    ]
     chats = [build_conversation([*history, turn], row) for turn in turns]
     return [ParsedRow("conversation", chat, has_text_prompt=isinstance(prompt, str)) for chat in chats]

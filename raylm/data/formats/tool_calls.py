@@ -93,10 +93,15 @@ def build_call_fields(calls: ParsedCalls | None, history: Iterable[Message]) -> 
 
 
 def get_call_turn(line: Mapping[str, Any]) -> Message | None:
-    """Returns the turn in a `build_call_fields` result, without thinking. None if it has no calls."""
+    """Returns the turn in a `build_call_fields` result, without thinking, or None if it has no calls.
+
+    Raises:
+        RowProblem: A call is malformed.
+    """
     if not line.get("tool_calls") or "text_without_calls" not in line:
         return None
-    return {"role": "assistant", "content": line["text_without_calls"] or "", "tool_calls": line["tool_calls"]}
+    calls = parse_tool_calls(line["tool_calls"], "its completion")
+    return {"role": "assistant", "content": line["text_without_calls"] or "", "tool_calls": calls}
 
 
 def find_misfit(call: ToolCall, tools: Sequence[Tool]) -> Misfit | None:

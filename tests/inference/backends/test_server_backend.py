@@ -173,7 +173,7 @@ def test_generated_calls_train_and_score_as_calls(script: Script, tmp_path: Path
     output = str(tmp_path / "out.jsonl")
     result = raylm.generate(script.url, data=str(tmp_path / "rows.jsonl"), output=output)
     good, broken = map(json.loads, Path(output).read_text().splitlines())
-    assert good["reference"] == {**own, "tool_calls": [{**write_call('{"a": 1}'), "id": "call00000"}]}
+    assert json.loads(good["reference"]) == {**own, "tool_calls": [{**write_call('{"a": 1}'), "id": "call00000"}]}
     assert good["tool_calls"] == [{**write_call('{"a": 2}'), "id": "call00000"}]
     assert (broken["tool_calls"], broken["has_broken_call"]) == ([], True)
     assert list(map(len, result.dataframe["tool_calls"])) == [1, 0]
@@ -184,3 +184,16 @@ def test_generated_calls_train_and_score_as_calls(script: Script, tmp_path: Path
         assert parsed.fields["messages"][-1] == turn
     with pytest.raises(UnusedRow, match="can't be read"):
         parse_completions(broken_row, file, {})
+
+
+def test_a_rows_results_answer_the_generated_calls(script: Script, tmp_path: Path) -> None:
+    messages = [
+        {"role": "user", "content": "2?"},
+        {"role": "assistant", "tool_calls": [write_call("{}")]},
+        {"role": "tool", "content": "2", "tool_call_id": "x"},
+    ]
+    (tmp_path / "rows.jsonl").write_text(json.dumps({"messages": messages, "tools": TOOLS}))
+    script.reply = lambda _: answer(None, tool_calls=[write_call('{"a": 2}')])
+    raylm.generate(script.url, data=str(tmp_path / "rows.jsonl"), output=str(tmp_path / "out.jsonl"), turns="all")
+    _, turn, result = script.requests[-1]["messages"]
+    assert turn["tool_calls"] == [{**write_call('{"a": 2}'), "id": result["tool_call_id"]}]
