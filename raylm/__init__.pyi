@@ -57,6 +57,7 @@ from .exporting.checkpoint import ExportResult as ExportResult
 from .exporting.gguf_export import GgufResult as GgufResult
 from .exporting.merge import MergeResult as MergeResult
 from .exporting.vocabulary.extend import VocabularyResult as VocabularyResult
+from .inference.chat import ChatReply as ChatReply
 from .inference.generate import GenerateResult as GenerateResult
 from .inference.score import ScoreResult as ScoreResult
 from .reports.explain import ExplainedRow as ExplainedRow

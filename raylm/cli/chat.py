@@ -11,11 +11,12 @@ from raylm.cli.arguments import Commands, add_command, add_settings
 from raylm.cli.output import write_answer
 from raylm.errors import ConfigError, RaylmError
 from raylm.storage.urls import hide_secrets
+from raylm.utils.formatting import format_count
 from raylm.utils.garbage import freeze_imports
 from raylm.utils.silence import log_when_silent
 
 if TYPE_CHECKING:
-    from raylm.inference.chat import Chat
+    from raylm.inference.chat import Chat, ChatReply
 
 HELP = "/image FILE adds an image, /reset starts over, /quit exits, Ctrl-C stops a reply"
 
@@ -31,7 +32,7 @@ def add(commands: Commands) -> None:
 def _chat(options: Namespace) -> None:
     from raylm.config.inference import ChatConfig
     from raylm.config.load import load_config
-    from raylm.inference.chat import attach_images, open_chat, read_images
+    from raylm.inference.chat import attach_images, join_parts, open_chat, read_images
 
     if len(options.prompts) > 1:
         raise ConfigError(
@@ -50,7 +51,9 @@ def _chat(options: Namespace) -> None:
         with closing(chat.stream([attach_images({"role": "user", "content": options.prompts[0]}, images)])) as parts:
             if options.json:
                 with log_when_silent():
-                    write_answer(json.dumps({"reply": "".join(parts)}))
+                    reply = join_parts(parts)
+                calls = {"tool_calls": reply.tool_calls} if chat.tools else {}
+                write_answer(json.dumps({"reply": reply, **calls}))
             else:
                 for text in parts:
                     write_answer(text)
@@ -64,15 +67,22 @@ def chat_in_terminal(
     read: Callable[[str], str] = input,
     write: Callable[[str], None] = write_answer,
 ) -> None:
-    """Runs a conversation until /quit or EOF, attaching `images` (data URLs) to the first message."""
+    """Runs a conversation until /quit or EOF, attaching `images` (data URLs) to the first message.
+
+    After a reply with tool calls, the user types each one's result.
+    """
     from raylm.inference.chat import attach_images, read_images
 
     history: list[Mapping[str, Any]] = []
     pending_images = list(images)
-    write(f"{chat.title}\n{HELP}\n")
+    tools = f", with {format_count(len(chat.tools), 'tool')}" if chat.tools else ""
+    write(f"{chat.title}{tools}\n{HELP}\n")
     while True:
+        calls = _list_open_calls(history)
+        if calls:
+            write(f"Call: {calls[0]['function']['name']}({calls[0]['function']['arguments']})\n")
         try:
-            line = read("> ").strip()
+            line = read("result> " if calls else "> ").strip()
         except (EOFError, KeyboardInterrupt):
             write("\n")
             return
@@ -82,6 +92,12 @@ def chat_in_terminal(
             if line == "/reset":
                 history = []
                 write("Started over.\n")
+            elif calls and line:
+                result = {"role": "tool", "tool_call_id": calls[0]["id"], "content": line}
+                if len(calls) > 1:
+                    history.append(result)
+                else:
+                    history += _show_reply(chat, history, result, write)
             elif line.startswith("/image "):
                 pending_images += read_images([line.partition(" ")[2].strip()], "/image")
                 write("Added to the next message.\n")
@@ -90,21 +106,32 @@ def chat_in_terminal(
             elif line:
                 message = attach_images({"role": "user", "content": line}, pending_images)
                 pending_images = []
-                if reply := _show_reply(chat, [*history, message], write):
-                    history += [message, {"role": "assistant", "content": reply}]
+                history += _show_reply(chat, history, message, write)
         except RaylmError as error:
             write(f"{error}\n")
 
 
-def _show_reply(chat: "Chat", messages: Sequence[Mapping[str, Any]], write: Callable[[str], None]) -> str:
-    """Streams a reply until it ends or Ctrl-C stops it, and returns it."""
-    reply = ""
+def _list_open_calls(history: Sequence[Mapping[str, Any]]) -> list[dict[str, Any]]:
+    """Returns the last reply's tool calls that have no result yet."""
+    for num_results, message in enumerate(reversed(history)):
+        if message["role"] != "tool":
+            return list(message.get("tool_calls", ())[num_results:])
+    return []
+
+
+def _show_reply(
+    chat: "Chat", history: Sequence[Mapping[str, Any]], message: Mapping[str, Any], write: Callable[[str], None]
+) -> list[Mapping[str, Any]]:
+    """Streams a reply until it ends or Ctrl-C stops it. Returns the message and the reply, or neither if it's empty."""
+    from raylm.inference.chat import join_parts
+
+    shown: list[ChatReply] = []
     try:
-        with closing(chat.stream(messages)) as parts:
-            for text in parts:
-                reply += text
-                write(text)
+        with closing(chat.stream([*history, message])) as parts:
+            for part in parts:
+                shown.append(part)
+                write(part)
     except KeyboardInterrupt:
         write(" [stopped]")
     write("\n")
-    return reply
+    return [message, join_parts(shown).message] if shown else []

@@ -4,7 +4,7 @@ from typing import Annotated, Any, Literal, Self
 
 from pydantic import Field, model_validator
 
-from raylm.config.base import BaseConfig, Location, Mark
+from raylm.config.base import BaseConfig, LocalPath, Location, Mark
 from raylm.config.data import FallbackTemplate, StopStrings
 from raylm.config.engine import ENGINE_NAMES, EngineDtype
 from raylm.config.placement import ActorPlacementConfig
@@ -152,6 +152,10 @@ class ChatConfig(SamplingConfig, InferenceConfig):
     Example:
         config = raylm.ChatConfig(model="runs/mine", system="Be brief.", temperature=0)
     """
+
+    tools: list[dict[str, Any]] | LocalPath | None = None
+    """Tools that the model may call, as a list in OpenAI's format or a JSON file with one. raylm never runs them.
+    Default: those that every training row offered. `[]` offers none."""
 
     @model_validator(mode="after")
     def check_chat(self) -> Self:

@@ -8,6 +8,7 @@ from enum import StrEnum
 from raylm.errors import RaylmError, join_names
 
 DROPPED_THINKING = "an assistant turn's thinking"
+DROPPED_TOOLS = "the list of tools"
 OMITTED_TURNS = "assistant turns beyond data.max_seq_len"
 BARE_ROWS = "these rows are bare text: name their columns prompt and response, without a format"
 LITERAL_CONTROL_TOKENS = (

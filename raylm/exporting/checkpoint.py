@@ -60,7 +60,7 @@ from raylm.runs.events import ExportProgress, Send, read_start_time
 from raylm.runs.fingerprint import fingerprint_export_inputs
 from raylm.runs.metrics import read_metrics
 from raylm.runs.recording import dump_used_settings
-from raylm.runs.run_dir import RunDir
+from raylm.runs.run_dir import OTHER_TOOLS_FILE, RunDir
 from raylm.runs.storage import store_model
 from raylm.runs.untrusted import check_locations, replace_model_trust
 from raylm.storage.locks import work_folder
@@ -304,7 +304,8 @@ def _export_model(
         base = load_memory_mapped(config.model, target.parent, scores=config.objective.spec.scores)
     record = record_settings(config, meta.attempts[-1].aliases if meta.attempts else [])
     record = replace(record, run=run.path.name, started=read_start_time(run.path), step=meta.step, last_step=last_step)
-    record = replace(record, unfit_precisions=meta.unfit_precisions)
+    tools = meta.attempts[-1].tools if meta.attempts and not (run.path / OTHER_TOOLS_FILE).exists() else ()
+    record = replace(record, unfit_precisions=meta.unfit_precisions, tools=tuple(tools))
     trained = TrainedModel(
         unwrap_model(model),
         weights=partial(_iterate_trained_weights, config, model, state, progress),

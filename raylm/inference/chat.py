@@ -1,17 +1,19 @@
 """One user's conversation with a model. A model that runs in this process stays loaded for the next chat."""
 
+import json
 import logging
-from collections.abc import Generator, Iterator, Mapping, Sequence
+from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import chain, islice
-from typing import Any
+from typing import Any, Self
 
 from raylm.config.inference import ChatConfig, InferenceConfig
 from raylm.data.formats.images import as_data_url
+from raylm.data.formats.tool_calls import ParsedCalls, format_calls
 from raylm.data.problems import RowProblem
 from raylm.data.prompts import parse_chat_messages
-from raylm.data.schema import Message
+from raylm.data.schema import Message, Tool, parse_tools
 from raylm.engines.llama_cpp import serve_gguf
 from raylm.errors import ConfigError
 from raylm.inference.backends.codec import read_generation_defaults
@@ -32,6 +34,28 @@ _DEFAULTED = ("temperature", "top_p", "top_k", "min_p", "repetition_penalty")
 """The settings that a vLLM server reads from generation_config.json, besides the length. It ignores `do_sample`."""
 
 
+class ChatReply(str):
+    """The text that `raylm.chat` returns, which also has the model's tool calls.
+
+    Example:
+        reply = raylm.chat("runs/mine", messages, tools="tools.json")
+        messages += [reply.message, {"role": "tool", "tool_call_id": reply.tool_calls[0]["id"], "content": "Rain"}]
+    """
+
+    message: dict[str, Any]
+    """The reply as the conversation's next message. Its `content` doesn't repeat the calls."""
+
+    def __new__(cls, text: str, message: dict[str, Any] | None = None) -> Self:
+        reply = super().__new__(cls, text)
+        reply.message = message or {"role": "assistant", "content": text}
+        return reply
+
+    @property
+    def tool_calls(self) -> list[dict[str, Any]]:
+        """The calls in OpenAI's format, where `arguments` is JSON text. Empty if there are none."""
+        return list(self.message.get("tool_calls", ()))
+
+
 @dataclass(frozen=True, slots=True)
 class Chat:
     """A model that's ready to reply. Its `title` has the model's name, and its server if it has one."""
@@ -39,11 +63,14 @@ class Chat:
     title: str
     _engine: Engine
     _config: ChatConfig
+    tools: Sequence[Tool] = ()
 
-    def stream(self, messages: Sequence[Mapping[str, Any]]) -> Generator[str, None, None]:
-        """Yields the parts of the answer to a conversation in OpenAI's format, without the thinking."""
-        with closing(self.stream_parts(parse_chat_messages(messages))) as parts:
-            texts = _hide_thinking(parts)
+    def stream(self, messages: Sequence[Mapping[str, Any]]) -> Generator[ChatReply, None, None]:
+        """Yields the parts of the answer to a conversation in OpenAI's format, without the thinking. Only the last
+        part can have tool calls."""
+        conversation = parse_chat_messages(messages)
+        with closing(self.stream_parts(conversation)) as parts:
+            texts = _hide_thinking(parts, conversation)
             with log_when_silent():  # only until the reply begins, or its lines would interrupt it
                 first = list(islice(texts, 1))
             yield from chain(first, texts)
@@ -52,12 +79,12 @@ class Chat:
         """Yields what each token adds to the reply, even if that's nothing. Closing the generator stops the model."""
         config = self._config
         prompt = add_system_prompt(conversation, config.system)
-        request = Request(prompt, config.sampling, chat_template_kwargs=config.chat_template_kwargs)
+        request = Request(prompt, config.sampling, self.tools, chat_template_kwargs=config.chat_template_kwargs)
         answer = _GrowingText()
         reasoning = _GrowingText()
         with closing(self._engine.stream(request)) as replies:
             for reply in replies:
-                yield Reply(answer.advance(reply.answer), reasoning.advance(reply.reasoning), reply.finish_reason)
+                yield replace(reply, answer=answer.advance(reply.answer), reasoning=reasoning.advance(reply.reasoning))
 
 
 @dataclass(slots=True)
@@ -94,6 +121,7 @@ def open_chat(config: ChatConfig) -> Iterator[Chat]:
         RaylmError: The model can't be loaded, or its server can't be reached.
     """
     check_settings_apply(config)
+    tools = _read_tools(config.tools) if isinstance(config.tools, str) else check_tools(config.tools)
     with ExitStack() as stack:
         with log_when_silent():
             if config.is_server:
@@ -102,7 +130,7 @@ def open_chat(config: ChatConfig) -> Iterator[Chat]:
                 chat = _connect(_start_llama_cpp(config, stack), stack)
             else:
                 chat = _load(config, stack)
-        yield chat
+        yield chat if config.tools is None else replace(chat, tools=tools)
 
 
 def free_chat_model() -> None:
@@ -117,6 +145,37 @@ def add_sampling_defaults(config: ChatConfig, generation_config: Mapping[str, An
     defaults["top_k"] = max(defaults["top_k"] or 0, 0)  # -1 also disables it
     defaults["max_tokens"] = generation_config.get("max_new_tokens")
     return config.replace({name: value for name, value in defaults.items() if getattr(config, name) is None})
+
+
+def join_parts(parts: Iterable[ChatReply]) -> ChatReply:
+    """Returns the whole reply that the parts of a stream make up."""
+    parts = list(parts)
+    return ChatReply("".join(parts), next((part.message for part in parts if part.tool_calls), None))
+
+
+def build_call_message(calls: ParsedCalls | None, conversation: Sequence[Message]) -> dict[str, Any] | None:
+    """Returns a reply with calls as the conversation's next message, in OpenAI's format. None if it has no calls."""
+    if not calls or not calls.tool_calls:
+        return None
+    return {"role": "assistant", "content": calls.content, "tool_calls": format_calls(calls.tool_calls, conversation)}
+
+
+def check_tools(definitions: Any, where: str = "tools") -> list[Tool]:
+    """Returns a user's tools as training would read them. Raises ConfigError if they're malformed."""
+    remedy = 'Write a list such as [{"type": "function", "function": {"name": "f", "parameters": {}}}].'
+    try:
+        tools = parse_tools(definitions, "its content")
+    except RowProblem as problem:
+        raise ConfigError(where, problem.problem, remedy) from None
+    except TypeError as error:
+        raise ConfigError(where, f"isn't JSON: {error}.", remedy) from None
+    for position, tool in enumerate(tools):
+        match tool:
+            case str() | {"function": {"name": str()}}:
+                pass
+            case _:
+                raise ConfigError(where, f"tool {position} has no name.", remedy)
+    return tools
 
 
 def attach_images(message: Mapping[str, Any], images: Sequence[str]) -> Mapping[str, Any]:
@@ -141,6 +200,15 @@ def read_images(paths: Sequence[str], where: str) -> list[str]:
         return [as_data_url(path) for path in paths]
     except RowProblem as problem:
         raise ConfigError(where, problem.problem, problem.remedy) from None
+
+
+def _read_tools(file: str) -> list[Tool]:
+    try:
+        definitions = json.loads(to_local_path(file).read_bytes())
+    except (OSError, ValueError) as error:
+        problem = error.strerror if isinstance(error, OSError) else f"it isn't valid JSON: {error}"
+        raise ConfigError("tools", f"{file} can't be read: {problem}.", "Name a JSON file, or write a list.") from None
+    return check_tools(definitions, file)
 
 
 def _connect(config: ChatConfig, stack: ExitStack) -> Chat:
@@ -171,7 +239,8 @@ def _load(config: ChatConfig, stack: ExitStack) -> Chat:
         check_template(planned.replace({"chat_template_kwargs": config.chat_template_kwargs}))
         model.checked_variables = model.checked_variables.union(config.chat_template_kwargs)
     title = derive_model_name(config.model) + (f" with {format_path(config.adapter)}" if config.adapter else "")
-    return Chat(title, model.engine, add_sampling_defaults(config, read_generation_defaults(planned)))
+    config = add_sampling_defaults(config, read_generation_defaults(planned))
+    return Chat(title, model.engine, config, model.plan.record.tools)
 
 
 def _open_model(config: ChatConfig, key: str, stack: ExitStack) -> _OpenModel:
@@ -187,16 +256,19 @@ def _open_model(config: ChatConfig, key: str, stack: ExitStack) -> _OpenModel:
     return _kept[key]
 
 
-def _hide_thinking(parts: Iterator[Reply]) -> Iterator[str]:
+def _hide_thinking(parts: Iterator[Reply], conversation: Sequence[Message]) -> Iterator[ChatReply]:
     has_thought = False
     has_answered = False
     for part in parts:
         if part.reasoning and not (has_thought or has_answered):
             has_thought = True
             logger.info("thinking")
-        if part.answer:
+        message = build_call_message(part.calls, conversation)
+        if part.answer or message:
             has_answered = True
-            yield part.answer
+            yield ChatReply(part.answer, message)
+        if part.calls and part.calls.is_broken:
+            logger.warning("the reply has a tool call that can't be parsed")
     if has_thought and not has_answered:
         logger.warning("the reply ended before the model finished thinking: raise max_tokens or max_model_len")
 

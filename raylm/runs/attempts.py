@@ -79,6 +79,8 @@ class Attempt:
     """`checkpoint.metric` with a digest of what it's measured on (training/score_name.py)."""
     uses_fallback_template: bool = False
     """Whether it trains a model without a chat template on conversations, so that the export needs the fallback."""
+    tools: Sequence[dict[str, Any] | str] = ()
+    """The tools that every row offers, among those read before the first step. See also OTHER_TOOLS_FILE."""
     origin: str | None = None
     """The checkpoint of another run that it starts from."""
     ancestors: Sequence[Ancestor] = ()

@@ -37,6 +37,8 @@ PIECES_FILE = "pieces.json"
 """File with the pieces of the training data (training/resume/fingerprint.py)."""
 COUNTS_FILE = "counts.json"
 """File with each window's number of examples, so that a resumed run needn't read them all again."""
+OTHER_TOOLS_FILE = "other-tools"
+"""Exists once a later window has a row that doesn't offer `Attempt.tools`."""
 TRACES_FOLDER = "profiler-traces"
 MARKER = RUN_MARKER
 _MAX_WORD_LENGTH = 40
@@ -185,6 +187,7 @@ OWN_NAMES = (
     EVENTS_FILE,
     HELD_OUT_FILE,
     METRICS_FILE,
+    OTHER_TOOLS_FILE,
     PIECES_FILE,
     REJECTED_EVAL_FILE,
     REJECTED_FILE,

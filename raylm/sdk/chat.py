@@ -12,6 +12,7 @@ from raylm.sdk.keywords import DEFAULT, Model, drop_defaults
 
 if TYPE_CHECKING:
     from raylm.config.inference import ChatConfig
+    from raylm.inference.chat import ChatReply
 
 
 @overload
@@ -21,6 +22,7 @@ def chat(
     *,
     stream: Literal[False] = False,
     images: str | os.PathLike[str] | Sequence[str | os.PathLike[str]] = (),
+    tools: Sequence[Mapping[str, Any]] | str | os.PathLike[str] | None = DEFAULT,
     system: str | None = DEFAULT,
     adapter: str | os.PathLike[str] | None = DEFAULT,
     max_tokens: int | None = DEFAULT,
@@ -32,7 +34,7 @@ def chat(
     stop: str | Sequence[str] = DEFAULT,
     chat_template_kwargs: Mapping[str, bool | int | float | str] = DEFAULT,
     **settings: Any,
-) -> str: ...
+) -> ChatReply: ...
 
 
 @overload
@@ -42,6 +44,7 @@ def chat(
     *,
     stream: Literal[True],
     images: str | os.PathLike[str] | Sequence[str | os.PathLike[str]] = (),
+    tools: Sequence[Mapping[str, Any]] | str | os.PathLike[str] | None = DEFAULT,
     system: str | None = DEFAULT,
     adapter: str | os.PathLike[str] | None = DEFAULT,
     max_tokens: int | None = DEFAULT,
@@ -53,7 +56,7 @@ def chat(
     stop: str | Sequence[str] = DEFAULT,
     chat_template_kwargs: Mapping[str, bool | int | float | str] = DEFAULT,
     **settings: Any,
-) -> Iterator[str]: ...
+) -> Iterator[ChatReply]: ...
 
 
 @shows_log
@@ -63,6 +66,7 @@ def chat(
     *,
     stream: bool = False,
     images: str | os.PathLike[str] | Sequence[str | os.PathLike[str]] = (),
+    tools: Sequence[Mapping[str, Any]] | str | os.PathLike[str] | None = DEFAULT,
     system: str | None = DEFAULT,
     adapter: str | os.PathLike[str] | None = DEFAULT,
     max_tokens: int | None = DEFAULT,
@@ -74,7 +78,7 @@ def chat(
     stop: str | Sequence[str] = DEFAULT,
     chat_template_kwargs: Mapping[str, bool | int | float | str] = DEFAULT,
     **settings: Any,
-) -> str | Iterator[str]:
+) -> ChatReply | Iterator[ChatReply]:
     """Returns a model's reply to a prompt or a conversation (docs/chat.md).
 
     The model runs in this process and stays loaded, so only the first call waits for it. It's reloaded when its files
@@ -87,6 +91,8 @@ def chat(
         prompt: The user's message, or the conversation so far as a list of messages with `role` and `content`.
         stream: Return the reply chunk by chunk, as it's generated. The model loads when you start iterating.
         images: Image files for the last message.
+        tools: Tools that the model may call, as a list in OpenAI's format or a JSON file. raylm never runs them.
+            Default: those that every training row offered. `[]` offers none.
         system: System prompt. Default: the one the model was trained with.
         adapter: A LoRA adapter to apply: its folder, or a run. For a server's adapter, use `URL#NAME`.
         max_tokens: Maximum length of the reply. Default: the rest of the context.
@@ -100,7 +106,8 @@ def chat(
         settings: Any other setting of `ChatConfig`, such as `dtype` or `rope`.
 
     Returns:
-        The reply without the model's thinking, or with `stream=True`, an iterator over its parts.
+        The reply without the model's thinking, or with `stream=True`, an iterator over its parts. It's a string
+        that also has `tool_calls`. In a stream, they come with the last part.
 
     Raises:
         ConfigError: A setting is unknown or invalid, or an image cannot be read.
@@ -113,9 +120,10 @@ def chat(
     """
     from raylm.config.inference import ChatConfig
     from raylm.config.load import load_config
-    from raylm.inference.chat import attach_images, read_images
+    from raylm.inference.chat import attach_images, join_parts, read_images
 
     keywords = drop_defaults(
+        tools=tools,
         system=system,
         adapter=adapter,
         max_tokens=max_tokens,
@@ -135,10 +143,10 @@ def chat(
     paths = [images] if isinstance(images, str | os.PathLike) else images
     last = attach_images(messages[-1], read_images([os.fspath(path) for path in paths], "images"))
     parts = _stream_reply(config, [*messages[:-1], last])
-    return parts if stream else "".join(parts)
+    return parts if stream else join_parts(parts)
 
 
-def _stream_reply(config: ChatConfig, messages: Sequence[Mapping[str, Any]]) -> Iterator[str]:
+def _stream_reply(config: ChatConfig, messages: Sequence[Mapping[str, Any]]) -> Iterator[ChatReply]:
     from raylm.inference.chat import open_chat
 
     with open_chat(config) as session:

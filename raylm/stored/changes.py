@@ -105,5 +105,7 @@ CHANGES: list[Change] = [
     Added("job", "request.validation_layout.python_literals", was=None),
     Converted("attempt", "settings", conversions.settle_choices),
     Added("attempt", "measured", was={}),
+    Added("attempt", "tools", was=[]),
+    Added("export record", "tools", was=[]),
 ]
 """An entry's `kind` is the name of a `Stored` type, or `settings` for training settings wherever they're stored."""

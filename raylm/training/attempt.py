@@ -39,7 +39,7 @@ from raylm.runs.opening import begin_run, check_run_dir, open_run_dir
 from raylm.runs.ownership import claim
 from raylm.runs.parents import link_parent, use_links
 from raylm.runs.recording import dump_used_settings
-from raylm.runs.run_dir import MARKER, RunDir
+from raylm.runs.run_dir import MARKER, OTHER_TOOLS_FILE, RunDir
 from raylm.runs.storage import check_ownership
 from raylm.runs.trackers.uploader import has_unsent_metrics
 from raylm.storage.locks import work_folder
@@ -286,6 +286,7 @@ def _clear_outdated_windows(job: WorkerJob, num_windows: int) -> None:
     marker = run.windows / f"started-{job.attempts[0].time}"
     if not marker.is_file():
         shutil.rmtree(run.windows, ignore_errors=True)
+        (run.path / OTHER_TOOLS_FILE).unlink(missing_ok=True)
     if len({(one.version, one.fingerprint.get(ROWS_KEY)) for one in job.attempts[-2:]}) > 1:  # tokens may differ now
         for file in run.windows.glob("*.sha256"):
             file.unlink()
@@ -307,6 +308,7 @@ def _describe_attempt(run: OpenRun, config: TrainConfig, data: PreparedData, *, 
         commits=resolved.commits,
         score_name=name_score(resolved, data),
         uses_fallback_template=data.report.uses_fallback_template,
+        tools=data.read_common_tools(),
         origin=point.origin,
         ancestors=_list_ancestors(resolved, point),
         time=time.time(),

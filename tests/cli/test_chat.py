@@ -1,5 +1,6 @@
 """The requests of `raylm chat` to a server, with a small HTTP server in place of raylm's."""
 
+import copy
 import json
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -21,11 +22,13 @@ from tests.support.http_server import serve_http
 
 ASKED: list[Any] = []
 """Bodies of the requests for an answer."""
+TOOLS = [{"type": "function", "function": {"name": "weather", "parameters": {"type": "object"}}}]
+FUNCTIONS = [{"name": "weather", "arguments": json.dumps({"place": place})} for place in ("Oslo", "\x1b[2J")]
 
 
 @contextmanager
 def listing(*models: str) -> Iterator[str]:
-    """Yields the address of a server that returns this list of models."""
+    """Yields the address of a server that returns this list of models. With tools, it answers a user with two calls."""
 
     class Handler(BaseHTTPRequestHandler):
         def do_GET(self) -> None:
@@ -40,9 +43,10 @@ def listing(*models: str) -> Iterator[str]:
             self.send_response(200)
             self.send_header("content-type", "text/event-stream")
             self.end_headers()
-            self.wfile.write(
-                b'data: {"choices": [{"index": 0, "text": "2", "delta": {"content": "2"}}]}\n\ndata: [DONE]\n\n'
-            )
+            delta: dict[str, Any] = {"content": "2"}
+            if "tools" in ASKED[-1] and ASKED[-1]["messages"][-1]["role"] == "user":
+                delta["tool_calls"] = [{"index": index, "function": call} for index, call in enumerate(FUNCTIONS)]
+            self.wfile.write(f"data: {json.dumps({'choices': [{'delta': delta}]})}\n\ndata: [DONE]\n\n".encode())
 
         def log_message(self, *_: object) -> None:
             """Disables the log."""
@@ -121,3 +125,52 @@ def test_images_belong_to_one_message(tmp_path: Path) -> None:
     assert first == [{"role": "user", "content": [image, image, {"type": "text", "text": "what?"}]}]
     assert second[-1] == {"role": "user", "content": "and now?"}
     assert any("absent.png cannot be read: there is no such file" in text for text in written)
+
+
+def test_the_user_types_each_result_of_a_call() -> None:
+    lines = iter(["rain?", "", "/wet", "dry", "again?", "/reset", "hi", "/quit"])
+    prompts: list[str] = []
+    written: list[str] = []
+    ASKED.clear()
+    with listing("tiny") as url, open_chat(ChatConfig(model=url, tools=TOOLS)) as chat:
+        chat_in_terminal(chat, read=lambda prompt: prompts.append(prompt) or next(lines), write=written.append)
+    assert prompts == ["> ", *["result> "] * 3, "> ", "result> ", "> ", "result> "]
+    assert 'Call: weather({"place": "Oslo"})\n' in written
+    assert "\x1b" not in "".join(written)
+    assert [(len(request["messages"]), request["tools"]) for request in ASKED] == [(n, TOOLS) for n in (1, 4, 6, 1)]
+    _, reply, *results = ASKED[1]["messages"]
+    assert (reply["content"], [call["function"] for call in reply["tool_calls"]]) == ("2", FUNCTIONS)
+    ids = [call["id"] for call in reply["tool_calls"]]
+    assert [(result["tool_call_id"], result["content"]) for result in results] == [(ids[0], "/wet"), (ids[1], "dry")]
+
+
+def test_calls_come_beside_the_text(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    file = tmp_path / "tools.json"
+    file.write_text(json.dumps(TOOLS))
+    with listing("tiny") as url:
+        reply = raylm.chat(url, "rain?", tools=file)
+        parts = list(raylm.chat(url, "rain?", tools=TOOLS, stream=True))
+        assert raylm.chat(url, "rain?", tools=[]).tool_calls == []
+        later = raylm.chat(
+            url, [{"role": "user", "content": "a"}, reply.message, {"role": "user", "content": "b"}], tools=file
+        )
+        for value in (file, json.dumps(TOOLS)):
+            assert main(["chat", url, "rain?", f"tools={value}", "--json"]) == 0
+            assert json.loads(capsys.readouterr().out) == {"reply": reply, "tool_calls": reply.tool_calls}
+            assert ASKED[-1]["tools"] == TOOLS
+    assert reply.startswith('2\n<tool_call>\n{"name": "weather"')
+    assert [call["function"] for call in reply.tool_calls] == FUNCTIONS
+    assert ("".join(parts), parts[-1].tool_calls) == (reply, reply.tool_calls)
+    assert len({call["id"] for call in reply.tool_calls + later.tool_calls}) == 4
+    assert copy.deepcopy(reply).message == reply.message
+
+
+@pytest.mark.parametrize(
+    ("content", "message"),
+    [(None, "No such file"), ("[{", "isn't valid JSON"), ("{}", "an object, not a list"), ('[{"a": 1}]', "no name")],
+)
+def test_bad_tools_are_refused_before_the_model_is_opened(tmp_path: Path, content: str | None, message: str) -> None:
+    if content:
+        (tmp_path / "tools.json").write_text(content)
+    with pytest.raises(ConfigError, match=message):
+        raylm.chat(tmp_path / "no-model", "hello", tools=tmp_path / "tools.json")

@@ -20,9 +20,14 @@ from transformers import AutoModelForImageTextToText, AutoProcessor, AutoTokeniz
 import raylm
 from raylm.inference import chat
 from raylm.inference.fit import explain_need_for_vllm
+from raylm.models.files.export_record import find_record
 from raylm.models.template_defaults import set_default_system
+from raylm.runs.run_dir import OTHER_TOOLS_FILE
+from tests.data.support import write_rows
 from tests.serving.lora.support import merged_model
+from tests.support import in_process
 from tests.support.quantized import write_quantized
+from tests.support.stages import configure_dpo, configure_sft
 from tests.support.suites import skip_without_vllm
 from tests.support.tiny_model import CHATML, build_tiny_model
 
@@ -78,6 +83,35 @@ def test_a_run_replies_like_transformers(model: Path) -> None:
     messages = [HELLO, {"role": "assistant", "content": "yes"}, {"role": "user", "content": "who are you?"}]
     parts = list(raylm.chat(model, messages, system="Be brief.", stream=True, **GREEDY))
     assert "".join(parts) == reply_with_transformers(model, [{"role": "system", "content": "Be brief."}, *messages])
+
+
+def test_the_training_rows_tools_are_the_default(tmp_path: Path) -> None:
+    skip_without_vllm()
+    tools = [{"type": "function", "function": {"name": "f", "description": "Does it."}}]
+    rows = [{"prompt": f"q{number}", "chosen": "yes", "rejected": "no", "tools": tools} for number in range(6)]
+    chats = [{"messages": [HELLO, {"role": "assistant", "content": "yes"}], "tools": tools}] * 6
+    write_rows(tmp_path / "pairs.jsonl", rows)
+    write_rows(tmp_path / "chats.jsonl", chats)
+    first, second = tmp_path / "first", tmp_path / "second"
+    base = build_tiny_model(tmp_path / "base", max_position_embeddings=1024)
+    in_process.train(configure_sft(base, first), ["template=qwen2_5_1m", "method=lora"])
+    in_process.train(configure_dpo(first, second))
+    for path in (first / "export", first / "adapter", second / "export"):
+        assert list(find_record(path).tools) == tools
+
+    tokenizer = AutoTokenizer.from_pretrained(second / "export")
+    call = '<tool_call>\n{"name": "f", "arguments": {"x": 1}}\n</tool_call>'
+    inputs = force_reply(second / "export", f"{call}<|im_end|>no<|im_end|>")
+    reply = raylm.chat(second / "export", "hello")
+    assert inputs[0] == tokenizer.apply_chat_template([HELLO], tools, add_generation_prompt=True)["input_ids"]
+    assert (reply, reply.tool_calls[0]["function"]) == (call, {"name": "f", "arguments": '{"x": 1}'})
+    inputs.clear()
+    raylm.chat(second / "export", [HELLO, reply.message, {"role": "tool", "content": "sunny"}], tools=[])
+    prompt = tokenizer.decode(inputs[0])
+    assert (prompt.count(call), "sunny" in prompt, "Does it." in prompt) == (1, True, False)
+
+    (second / OTHER_TOOLS_FILE).touch()
+    assert find_record(raylm.export(second).export_dir).tools == ()
 
 
 def test_an_adapter_brings_its_weights_and_its_template(

@@ -17,7 +17,7 @@ from raylm.data.tokenization.source import load_template
 from raylm.utils.garbage import pause_collection
 from raylm.utils.keys import compute_key
 
-TOKENS_VERSION = 52
+TOKENS_VERSION = 53
 """Part of the cache key. Bump it whenever a change affects a row's tokens or columns."""
 
 

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from raylm.data.formats.reasoning import ReasoningMarkers, split_reasoning
 from raylm.data.formats.segments import Rendering, Segment
-from raylm.data.problems import DROPPED_THINKING, DropReason, RowProblem, TemplateRejection, UnusedRow
+from raylm.data.problems import DROPPED_THINKING, DROPPED_TOOLS, DropReason, RowProblem, TemplateRejection, UnusedRow
 from raylm.data.schema import Message
 from raylm.data.templates.assistant_spans import PROBE_TOOL, AssistantSpans, AssistantTurnRenderer
 from raylm.data.templates.final_space import trim_generation_prompt
@@ -105,7 +105,7 @@ class ChatTemplate:
             raise TemplateRejection(rejection.problem, self._suggest_remedy(marked)) from None
         if not sequences:
             raise UnusedRow(DropReason.NO_LOSS, "has no assistant turn that follows a prompt.")
-        dropped = "the list of tools" if drops_tools else ""
+        dropped = DROPPED_TOOLS if drops_tools else ""
         if unknown := row_options.keys() - self.variables:
             dropped = f"the variable {min(unknown)}"
         if not _shows_thinking(messages, sequences, self.reasoning_markers):

@@ -20,7 +20,7 @@ from raylm.data.prompts import DatasetPrompt, PromptOptions, PromptParser, seria
 from raylm.data.tokenization.prompt_encoder import PromptEncoder
 from raylm.data.tokenization.row_tokenizer import TOKENS_SCHEMA
 from raylm.data.tokenization.source import TokenizerSource
-from raylm.data.tokenization.table import compute_row_digest
+from raylm.data.tokenization.table import compute_row_digest, digest_tools
 from raylm.storage.filesystem import format_path
 
 if TYPE_CHECKING:
@@ -79,6 +79,7 @@ class PromptReader:
             row = parser.load(raw["text"])
             prompt = parser.build_prompt(row, raw["format"])
             is_chat = prompt.text is None
+            columns["tools_digest"] = digest_tools(prompt.tools)
             ids, reward_arguments = self._encode_prompt(row, parser.load_mapped(raw["text"]), prompt)
             system = {"role": "system", "content": parser.system}
             hashes = hash_conversation([turn for turn in prompt.list_messages() if turn != system], [raw["text"]])

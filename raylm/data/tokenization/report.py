@@ -143,6 +143,7 @@ class DataReport:
             Full sentences are notes about parts that are trained (see `split_sentences`).
         kinds: Used sequences by kind (ROW_KINDS).
         uses_fallback_template: Whether a used row is a conversation for a model without a chat template.
+        tools_digest: The `digest_tools` that every used row has. None if they differ, or offer no tools.
     """
 
     used: int
@@ -156,6 +157,7 @@ class DataReport:
     omitted: Mapping[str, int] = field(default_factory=dict)
     kinds: Mapping[str, int] = field(default_factory=dict)
     uses_fallback_template: bool = False
+    tools_digest: int | None = None
 
     @property
     def rows(self) -> int:
@@ -188,6 +190,7 @@ class DataReport:
             omitted=_add_counts(self.omitted, other.omitted),
             kinds=_add_counts(self.kinds, other.kinds),
             uses_fallback_template=self.uses_fallback_template or other.uses_fallback_template,
+            tools_digest=self.tools_digest if other.tools_digest == self.tools_digest or not other.used else None,
         )
 
     def check(self, where: str, *, on_bad_row: OnBadRow, max_bad_ratio: float, is_partial: bool = False) -> None:
@@ -365,6 +368,7 @@ def make_table(
     dropped_tokens = np.asarray(rows["dropped_tokens"].fill_null(0))
     num_dropped = np.bincount(source_of_file[np.asarray(rows["file"])], dropped_tokens, len(sources)).tolist()
     reasons = [Counter(row.reason.value for row in rejected if row.source == number) for number in range(len(sources))]
+    tools_digests = pc.unique(rows["tools_digest"].filter(used).filter(is_new_row))
     report = DataReport(
         used=int(is_new_row.sum()),
         rejected=rejected,
@@ -386,6 +390,7 @@ def make_table(
         omitted=_count_values(pc.list_flatten(rows["omitted"])),
         kinds=_count_values(rows["kind"].filter(used)),
         uses_fallback_template=bool(pc.any(rows["uses_fallback_template"].filter(used)).as_py()),
+        tools_digest=tools_digests[0].as_py() if len(tools_digests) == 1 else None,
     )
     return table, report
 

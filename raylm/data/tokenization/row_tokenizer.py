@@ -21,6 +21,7 @@ from raylm.data.formats.parsed_row import ParsedRow
 from raylm.data.formats.preference_pairs import RowConversations, build_row_conversations
 from raylm.data.formats.segments import Rendering, Segment
 from raylm.data.problems import (
+    DROPPED_TOOLS,
     LITERAL_CONTROL_TOKENS,
     OMITTED_TURNS,
     DropReason,
@@ -36,7 +37,7 @@ from raylm.data.tokenization.long_rows import RowShortener
 from raylm.data.tokenization.prefix_tree import count_tree_tokens
 from raylm.data.tokenization.row_renderer import RenderedRow, RowRenderer
 from raylm.data.tokenization.source import TokenizerSource, load_template
-from raylm.data.tokenization.table import TokenSequence, compute_row_digest
+from raylm.data.tokenization.table import TokenSequence, compute_row_digest, digest_tools
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
@@ -59,6 +60,7 @@ METADATA_SCHEMA = pa.schema(
         ("value", pa.float32()),
         ("num_images", pa.int32()),
         ("uses_fallback_template", pa.bool_()),
+        ("tools_digest", pa.uint64()),
         ("reason", pa.string()),
         ("problem", pa.string()),
         ("cause", pa.string()),
@@ -74,6 +76,7 @@ prompt, prefixes, blocks: see SplitHashes. `blocks` is set only for the first se
 kind, value: see RowConversations.
 first: length of the first of two sequences that are stored as one; 0 for a single sequence.
 uses_fallback_template: see `ChatTemplate.is_fallback`. Set only for the first sequence of a row.
+tools_digest: equal for equal lists of tools. Null if the model sees none. Set only for the first sequence of a row.
 reason: a DropReason, or empty if the row is used.
 problem: the reason as a sentence, followed by any remedy.
 cause: the problem without its remedy. Null unless RowTokenizer has rejected the row.
@@ -178,6 +181,7 @@ class RowTokenizer:
             row_metadata[0]["dropped_tokens"] = max(0, num_tokens - num_kept)  # the chunks of a split text overlap
             if isinstance(rendered, RenderedRow):
                 row_metadata[0]["uses_fallback_template"] = self.renderer.uses_fallback(rendered)
+                row_metadata[0]["tools_digest"] = _digest_shown_tools(rendered)
             if isinstance(parsed, ParsedRow) and problem and problem.reason == DropReason.BLANK:
                 row_metadata[0]["omitted"] = parsed.omitted or None  # its text may be elsewhere
             metadata += row_metadata
@@ -409,6 +413,13 @@ def _build_table(metadata: list[dict[str, Any]], sequences: Sequence[TokenSequen
         values = np.concatenate([getattr(tokens, name) for tokens in sequences])
         columns.append(pa.LargeListArray.from_arrays(offsets, pa.array(values)))
     return pa.table(columns, schema=TOKENS_SCHEMA)
+
+
+def _digest_shown_tools(rendered: RenderedRow) -> int | None:
+    row = rendered.conversations.rows[0].value
+    if not isinstance(row, dict) or "tools" not in row or rendered.renderings[0].dropped.startswith(DROPPED_TOOLS):
+        return None
+    return digest_tools(row["tools"])
 
 
 def _count_tokens(rendered: RenderedRow, encoded: Sequence[list[EncodedSequence]]) -> int:

@@ -1,6 +1,7 @@
 """Stores a window's tokenized sequences and looks up their tokens."""
 
 import hashlib
+import json
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
@@ -230,6 +231,12 @@ def compute_row_digest(content: bytes, images: Sequence[str] = ()) -> int:
     for image in images:
         content += image.partition(" ")[0].encode()
     return int.from_bytes(hashlib.blake2b(content, digest_size=8).digest(), "little")
+
+
+def digest_tools(tools: Sequence[object]) -> int | None:
+    """Returns a 64-bit hash of a row's tools, or None if it has none. The order of tools and keys doesn't matter."""
+    texts = sorted(json.dumps(tool, sort_keys=True) for tool in tools)
+    return compute_row_digest("".join(texts).encode()) if texts else None
 
 
 def _combine_chunks(column: pa.ChunkedArray) -> pa.Array:

@@ -90,6 +90,8 @@ class ExportRecord:
     max_tokens: PositiveInt | None = None
     rope: RopeConfig | None = None
     image_processor: dict[str, Any] = field(default_factory=dict)
+    tools: tuple[dict[str, Any] | str, ...] = ()
+    """The definitions that every training row offered, which are a chat's default. A text describes a tool."""
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "run", get_basename(self.run))

@@ -24,6 +24,10 @@ class ChatPanel extends HTMLElement {
     return this.querySelector(`[name=${name}]`)
   }
 
+  get #tools() {
+    return this.querySelector(".chat-tools textarea")
+  }
+
   #addListeners() {
     const form = this.querySelector("form")
     const sampling = this.querySelector(".chat-sampling")
@@ -37,14 +41,12 @@ class ChatPanel extends HTMLElement {
     this.#control("clear").onclick = () => this.#clear()
     this.#control("stop").onclick = () => this.#running?.abort()
     this.#control("sampling").onclick = () => this.#showSampling(sampling.hidden)
+    this.#control("tools").onclick = () => this.#showTools(this.querySelector(".chat-tools").hidden)
+    this.#tools.oninput = () => this.#labelTools()
     sampling.addEventListener("invalid", () => this.#showSampling(true), {capture: true})
     this.#control("attach").onclick = () => (images.files.length ? this.#removeImages() : images.click())
     images.onchange = () => this.#labelImages()
-    this.#control("message").onkeydown = event => {
-      if (event.key !== "Enter" || event.shiftKey || event.isComposing) return
-      event.preventDefault()
-      form.requestSubmit()
-    }
+    this.#control("message").onkeydown = submitOnEnter
     form.onsubmit = event => {
       event.preventDefault()
       this.#send()
@@ -66,11 +68,14 @@ class ChatPanel extends HTMLElement {
     this.#choices = choices
     for (const conversation of this.#conversations) conversation.setChoices(choices)
     this.#control("send").disabled = !choices.models.length
+    if (choices.tools?.length) this.#tools.value = JSON.stringify(choices.tools, null, 2)
+    this.#labelTools()
     if (choices.is_comparing) this.#toggleComparison()
   }
 
   #createConversation() {
-    return new ChatConversation(this.querySelector("template").content.firstElementChild.cloneNode(true))
+    const element = this.querySelector("template").content.firstElementChild.cloneNode(true)
+    return new ChatConversation(element, send => this.#run(send))
   }
 
   #show(conversation) {
@@ -103,10 +108,30 @@ class ChatPanel extends HTMLElement {
     this.#control("sampling").ariaExpanded = String(isShown)
   }
 
+  #showTools(isShown) {
+    this.querySelector(".chat-tools").hidden = !isShown
+    this.#control("tools").ariaExpanded = String(isShown)
+  }
+
+  #labelTools() {
+    this.#control("tools").textContent = this.#tools.value.trim() ? "Tools: on" : "Tools"
+  }
+
+  #readTools() {
+    try {
+      const tools = JSON.parse(this.#tools.value.trim() || "[]")
+      if (!Array.isArray(tools)) throw Error("Put them in square brackets.")
+      return tools.length ? tools : undefined
+    } catch (error) {
+      this.#showTools(true)
+      throw Error(`The tools aren't a JSON list. ${error.message}`)
+    }
+  }
+
   // Returns the settings that the user has entered. The server has defaults for the others.
-  #readSampling() {
+  #readSettings() {
     const inputs = [...this.querySelectorAll(".chat-sampling input")].filter(input => input.value)
-    return Object.fromEntries(inputs.map(input => [input.name, input.valueAsNumber]))
+    return {...Object.fromEntries(inputs.map(input => [input.name, input.valueAsNumber])), tools: this.#readTools()}
   }
 
   #removeImages() {
@@ -132,35 +157,45 @@ class ChatPanel extends HTMLElement {
     this.#control("stop").hidden = !controller
   }
 
+  // Calls `send` with the settings and the signal of Stop, unless a response is running. Returns whether it failed.
+  async #run(send) {
+    if (this.#running) return true
+    const problem = this.querySelector(".chat-problem")
+    this.#setRunning(new AbortController())
+    const {signal} = this.#running
+    problem.replaceChildren()
+    try {
+      return !(await send(this.#readSettings(), signal)) && !signal.aborted
+    } catch (error) {
+      showError(problem, error)
+      return true
+    } finally {
+      this.#setRunning(null)
+    }
+  }
+
   async #send() {
     const input = this.#control("message")
     const text = input.value
     if (this.#running || this.#control("send").disabled || !text.trim()) return
     const files = [...this.#control("images").files]
-    this.#setRunning(new AbortController())
-    const {signal} = this.#running
     input.value = ""
     input.focus()
     this.#removeImages()
-    this.querySelector(".chat-problem").replaceChildren()
-    let answered = []
-    try {
+    const hasFailed = await this.#run(async (settings, signal) => {
       const prompt = {text, images: await Promise.all(files.map(readAsDataUrl))}
-      const sampling = this.#readSampling()
-      answered = await Promise.all(this.#conversations.map(each => each.send(prompt, sampling, signal)))
-    } catch (error) {
-      showError(this.querySelector(".chat-problem"), error)
-    }
-    if (!answered.includes(true) && !signal.aborted && !input.value) {
+      const answered = await Promise.all(this.#conversations.map(each => each.send(prompt, settings, signal)))
+      return answered.includes(true)
+    })
+    if (hasFailed && !input.value) {
       input.value = text
       this.#restoreImages(files)
     }
-    this.#setRunning(null)
   }
 }
 
 // One side of the chat: a model and a system prompt. Each model has its own history, so that it never continues
-// another's answers as if they were its own.
+// another's answers as if they were its own. run: the panel's `#run`.
 class ChatConversation {
   #element
   #select
@@ -168,9 +203,11 @@ class ChatConversation {
   #log
   #histories = new Map()
   #removal
+  #run
 
-  constructor(element) {
+  constructor(element, run) {
     this.#element = element
+    this.#run = run
     this.#select = element.querySelector("select")
     this.#system = element.querySelector("textarea")
     this.#log = element.querySelector(".chat-log")
@@ -181,7 +218,7 @@ class ChatConversation {
     return this.#select.value
   }
 
-  // The messages that the chosen model gets, and the elements that show them.
+  // The messages that the chosen model gets, the elements that show them, and the calls that await results.
   get #history() {
     if (!this.#histories.has(this.model)) this.#histories.set(this.model, {messages: [], elements: []})
     return this.#histories.get(this.model)
@@ -221,22 +258,41 @@ class ChatConversation {
   }
 
   // Shows the prompt and streams the response. Returns whether there is a response; if not, the prompt is not sent again.
-  async send({text, images}, sampling, signal) {
-    const {messages, elements} = this.#history
+  async send({text, images}, settings, signal) {
     const parts = images.map(url => ({type: "image_url", image_url: {url}}))
     const message = {role: "user", content: parts.length ? [...parts, {type: "text", text}] : text}
-    const system = this.#system.value.trim() ? [{role: "system", content: this.#system.value}] : []
-    const request = {model: this.model, messages: [...system, ...messages, message], stream: true, ...sampling}
     const pictures = images.map(src => create("img", {src, alt: "Attached image"}))
     const prompt = create("article", {className: "chat-prompt"}, ...pictures, text)
+    this.#append(prompt)
+    const isAnswered = await this.#continue([message], settings, signal)
+    prompt.classList.toggle("unanswered", !isAnswered)
+    return isAnswered
+  }
+
+  // Streams the response to new messages, which join the history if there is one.
+  async #continue(added, settings, signal) {
+    const history = this.#history
+    const system = this.#system.value.trim() ? [{role: "system", content: this.#system.value}] : []
+    const request = {model: this.model, messages: [...system, ...history.messages, ...added], stream: true, ...settings}
     const response = new ChatResponse(this.model, change => this.#keepAtEnd(change))
-    elements.push(prompt, response.element)
-    this.#log.append(prompt, response.element)
+    this.#append(response.element)
+    const message = await response.receive(request, AbortSignal.any([signal, this.#removal.signal]))
+    if (!message.content && !message.tool_calls) return false
+    history.messages.push(...added, message)
+    history.calls?.close()
+    history.calls = message.tool_calls && new ToolCalls(message.tool_calls, results => this.#sendResults(results))
+    if (history.calls) this.#keepAtEnd(() => response.element.append(history.calls.element))
+    return true
+  }
+
+  #sendResults(results) {
+    this.#run((settings, signal) => this.#continue(results, settings, signal))
+  }
+
+  #append(element) {
+    this.#history.elements.push(element)
+    this.#log.append(element)
     this.#log.scrollTop = this.#log.scrollHeight
-    const content = await response.receive(request, AbortSignal.any([signal, this.#removal.signal]))
-    if (content) messages.push(message, {role: "assistant", content})
-    else prompt.classList.add("unanswered")
-    return Boolean(content)
   }
 
   // Applies a change, and follows it unless the user has scrolled up.
@@ -248,12 +304,40 @@ class ChatConversation {
   }
 }
 
+// A response's tool calls, each with a field for its result. send: gets the results as messages.
+class ToolCalls {
+  #fields
+  #button
+
+  constructor(calls, send) {
+    const properties = {rows: 1, required: true, placeholder: "Type the result", onkeydown: submitOnEnter}
+    this.#fields = calls.map(call => create("textarea", {...properties, ariaLabel: `Result of ${call.function.name}`}))
+    this.#button = create("button", {}, calls.length > 1 ? "Send results" : "Send result")
+    const rows = calls.map((call, index) => [
+      create("pre", {}, `${call.function.name}(${call.function.arguments})`),
+      this.#fields[index],
+    ])
+    this.element = create("form", {className: "chat-calls"}, ...rows.flat(), this.#button)
+    this.element.onsubmit = event => {
+      event.preventDefault()
+      send(calls.map(({id}, index) => ({role: "tool", tool_call_id: id, content: this.#fields[index].value})))
+    }
+  }
+
+  // The conversation has gone on, with the results or without them.
+  close() {
+    for (const field of this.#fields) Object.assign(field, {disabled: true, placeholder: "No result"})
+    this.#button.remove()
+  }
+}
+
 // One response, with its thinking. update: applies a function that changes the element.
 class ChatResponse {
   #update
   #content = new Text()
   #body = create("div", {className: "chat-content"}, this.#content)
   #isStreaming = true
+  #calls = []
   #thinking = new Text()
   #details = create("details", {hidden: true}, create("summary", {}, "Thinking"), this.#thinking)
 
@@ -263,14 +347,16 @@ class ChatResponse {
     this.element = create("article", properties, create("h4", {}, model), this.#details, this.#body)
   }
 
-  // Sends the request, and shows the response or the error. Returns the content that has arrived.
+  // Sends the request, and shows the response or the error. Returns what has arrived, as a message.
   async receive(request, signal) {
     const route = this.element.closest("chat-panel")?.dataset.markdown
     const rendering = route && this.#renderMarkdown(route)
+    let calls  // unfinished ones are dropped
     try {
       const finishReason = await this.#stream(request, signal)
+      if (this.#calls.length && finishReason !== "length") calls = this.#calls
       if (finishReason === "length") this.#addNote("Cut off: the response hit max tokens or the context limit.")
-      else if (!this.#content.data) this.#addNote("The response is empty.")
+      else if (!this.#content.data && !calls) this.#addNote("The response is empty.")
     } catch (error) {
       if (signal.aborted) this.#addNote("Stopped.")
       else this.#add(create("p", {className: "error", role: "alert"}, error.message))
@@ -278,7 +364,7 @@ class ChatResponse {
     this.#isStreaming = false
     await rendering
     this.element.ariaBusy = "false"
-    return this.#content.data
+    return {role: "assistant", content: this.#content.data, tool_calls: calls}
   }
 
   // Returns the finish reason.
@@ -292,11 +378,20 @@ class ChatResponse {
       this.#update(() => {
         this.#thinking.appendData(choice?.delta?.reasoning ?? "")
         this.#content.appendData(choice?.delta?.content ?? "")
+        if (choice?.message) this.#content.data = choice.message.content
         this.#details.hidden = !this.#thinking.data
       })
+      this.#calls = choice?.message?.tool_calls ?? this.#calls
+      for (const part of choice?.delta?.tool_calls ?? []) this.#addToCall(part)
     }
     if (!finishReason) throw Error("The connection closed before the response finished.")
     return finishReason
+  }
+
+  #addToCall({index, id, function: part}) {
+    const call = (this.#calls[index] ??= {id, type: "function", function: {name: "", arguments: ""}})
+    call.function.name += part?.name ?? ""
+    call.function.arguments += part?.arguments ?? ""
   }
 
   // Keeps rendering the content until all of it is shown, one request at a time. Falls back to plain text on an error.
@@ -332,6 +427,12 @@ async function* readServerEvents(response) {
       if (line.startsWith("data: {")) yield JSON.parse(line.slice("data: ".length))
     }
   }
+}
+
+function submitOnEnter(event) {
+  if (event.key !== "Enter" || event.shiftKey || event.isComposing) return
+  event.preventDefault()
+  event.target.form.requestSubmit()
 }
 
 function readAsDataUrl(file) {

@@ -19,8 +19,10 @@ from raylm.config.objective import PAIRS, PROMPTS, ROW_KINDS, SUPERVISED
 from raylm.config.train import TrainConfig
 from raylm.data.batching.sampler import BatchOrder, count_epoch_examples
 from raylm.data.batching.split import HeldOutRows, select_held_out, select_part
+from raylm.data.detection.rows import parse_text
 from raylm.data.inspection.convert import format_prompt_rows, format_standalone_rows
 from raylm.data.prompts import PromptOptions
+from raylm.data.schema import Tool
 from raylm.data.streaming.piece_tokenizer import TOKENS_VERSION
 from raylm.data.streaming.pieces import drop_unused_columns
 from raylm.data.streaming.window_reader import WindowedDataset, WindowReader, split_into_windows, tokenize_all
@@ -128,6 +130,17 @@ class PreparedData:
         order = self.order
         num_examples = count_epoch_examples(self.table.count_examples(), self.table.weights, epoch=0)
         return order.num_windows > 1 and order.has_step(num_examples // order.global_batch_size, epoch=0)
+
+    def read_common_tools(self) -> list[Tool]:
+        """Returns the tools that every row read so far offers, or an empty list."""
+        if self.report.tools_digest is None or not len(self.table.rows):
+            return []
+        if self.dataset.base.prompts:
+            return list(json.loads(self.table.stored["row"][0].as_py())["template_input"]["tools"])
+        source = self.dataset.piece_source
+        (row,) = source.read_rows(self.dataset.pieces, self.table.row_keys[:1]).to_pylist()
+        parsed = parse_text(row["text"], row["format"], source.files[row["file"]], source.config.role_map)
+        return list(parsed.fields["tools"])
 
     def write_summary(self, run: RunDir, report: DataReport) -> None:
         """Writes data.json: the counts of the training rows that were read, and the run's size."""
@@ -352,6 +365,7 @@ def _count_windows(config: TrainConfig, data: PreparedData, reader: WindowReader
         "key": _compute_counts_key(data),
         "report": report.summarize(),
         "uses_fallback_template": report.uses_fallback_template,
+        "tools_digest": report.tools_digest,
         "counts": counts,
         "digests": digests,
     }
@@ -366,7 +380,8 @@ def _load_counts(data: PreparedData, run: RunDir, folder: Path) -> PreparedData 
         return None
     if (run.path / REJECTED_FILE).is_file():
         shutil.copyfile(run.path / REJECTED_FILE, folder / REJECTED_FILE)
-    report = replace(DataReport.from_summary(stored["report"]), uses_fallback_template=stored["uses_fallback_template"])
+    findings = {name: stored[name] for name in ("uses_fallback_template", "tools_digest")}
+    report = replace(DataReport.from_summary(stored["report"]), **findings)
     return replace(data, report=report, counts=tuple(stored["counts"]), digests=tuple(stored["digests"]))
 
 

@@ -30,7 +30,7 @@ from raylm.data.tokenization.summary import DATA_SUMMARY
 from raylm.data.tokenization.table import TokenTable
 from raylm.errors import DataError
 from raylm.runs.events import Message, Send
-from raylm.runs.run_dir import COUNTS_FILE, REJECTED_FILE, RunDir
+from raylm.runs.run_dir import COUNTS_FILE, OTHER_TOOLS_FILE, REJECTED_FILE, RunDir
 from raylm.storage.files import write_atomically
 from raylm.trainer.data import WorkerData
 from raylm.trainer.job import WorkerJob
@@ -108,6 +108,8 @@ class WindowChecker:
         if job.first_report:
             self._warn(number, report)
             self._save_report(number, report)
+            if job.first_report.add(report).tools_digest != job.first_report.tools_digest:
+                (job.run_dir.path / OTHER_TOOLS_FILE).touch()
         if job.config.data.on_bad_row == "error":
             report.check_malformed("error", _SKIP_ROW)
         if job.first_report:

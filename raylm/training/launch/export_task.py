@@ -31,7 +31,7 @@ from raylm.runs.control import REQUESTED
 from raylm.runs.events import EVENTS_FILE, Message, Phase, PhaseStart, Send, append_event
 from raylm.runs.metrics import METRICS_FILE
 from raylm.runs.outputs import check_uploads, is_occupied, stage_output
-from raylm.runs.run_dir import RunDir
+from raylm.runs.run_dir import OTHER_TOOLS_FILE, RunDir
 from raylm.runs.storage import open_existing_run, upload_history
 from raylm.storage.paths import AnyPath, to_location
 from raylm.trainer.channel import open_channel
@@ -53,7 +53,7 @@ logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-_CARD_FILES = (METRICS_FILE, EVENTS_FILE)
+_NEEDED_FILES = (METRICS_FILE, EVENTS_FILE, OTHER_TOOLS_FILE)
 _LOCAL_EXPORT = threading.Lock()
 """transformers patches global state while it loads a model, and runs in several threads can end together."""
 _WAITING: ContextVar["tuple[str, ActorHandle] | None"] = ContextVar("exporter", default=None)
@@ -243,11 +243,11 @@ def _export_in_actor(
     output: AnyPath | None,
     supervisor: Supervisor,
 ) -> "ExportResult":
-    """Exports inside the Ray actor. A run in object storage gets a temporary copy of what its model card needs."""
+    """Exports inside the Ray actor. A run in object storage gets a temporary copy of the files that this needs."""
     if output:
         check_uploads(output)  # this node has its own credentials
     with hold_models(models), ExitStack() as stack, open_channel(supervisor) as channel:
-        local = stack.enter_context(open_existing_run(run.store, _CARD_FILES))
+        local = stack.enter_context(open_existing_run(run.store, _NEEDED_FILES))
         here = replace(run, path=local.path) if run.uri else run
         return _export_here(config, here, checkpoint, output, channel.send, is_driver=False)
 

@@ -5,6 +5,7 @@ from pathlib import Path
 
 from pydantic import BaseModel
 
+from raylm.data.schema import Tool
 from raylm.reports.pages.render import render
 from raylm.runs.best import BEST, follow_best
 from raylm.runs.run_dir import RunDir
@@ -19,6 +20,7 @@ class ChatChoices(BaseModel):
 
     models: list[str]
     system: str | None
+    tools: list[Tool]
     is_comparing: bool
     key: str
     """See `RunCommand.model_key`. A conversation only continues with the models that it began with."""
@@ -39,7 +41,9 @@ def render_chat(folder: Path, commands: CommandManager, run_name: str | None) ->
     if chat is None:
         return show(is_loading=True)
     is_comparing = len(chat.models) > 1 and not chat.takes_turns
-    choices = ChatChoices(models=chat.models, system=chat.system, is_comparing=is_comparing, key=command.model_key)
+    choices = ChatChoices(
+        models=chat.models, system=chat.system, tools=chat.tools, is_comparing=is_comparing, key=command.model_key
+    )
     return show(choices=choices)
 
 

@@ -20,7 +20,7 @@ from raylm.data.prompts import parse_chat_messages
 from raylm.errors import DataError, ModelError, RaylmError
 from raylm.inference.backends.codec import read_generation_defaults
 from raylm.inference.backends.protocol import Engine
-from raylm.inference.chat import Chat, add_sampling_defaults
+from raylm.inference.chat import Chat, add_sampling_defaults, build_call_message, check_tools
 from raylm.inference.fit import can_load_together
 from raylm.inference.launch import open_engine
 from raylm.inference.plan import EnginePlan, GenerationLoad, plan_engines
@@ -50,6 +50,7 @@ async def run_chat(spec: CommandSpec, announce: Callable[[CommandReport], None])
             socket=f"{folder}/socket",
             models=list(models.plans),
             system=run.config.system,
+            tools=list(run.record.tools),
             uses_gpu=bool(run.config.use_gpu),
             takes_turns=models.takes_turns,
             base_problem=base_problem,
@@ -65,6 +66,8 @@ def _plan_comparison(spec: CommandSpec, config: InferenceConfig, run: EnginePlan
         raise ModelError(spec.run_name, "its base isn't on this machine or the Hugging Face Hub.")
     settings = run.config.model_dump(include={"system", "chat_template_kwargs"})
     settings |= {"model": spec.base, "revision": spec.base_revision}
+    if run.record.tools and run.record.template_setting:  # the base's own template may drop them
+        settings["template"] = run.record.template_setting
     base_config = run.record.configure_base(config.replace(settings))
     base, tuned = plan_engines([base_config, config], GenerationLoad())
     return {spec.run_name: tuned, f"{derive_model_name(spec.base)} (base)": base}
@@ -123,11 +126,13 @@ class _ChatModels:
             if not all(image and image.startswith("data:") for image in images):
                 raise DataError("the conversation", "names an image by its path or URL.", "Attach the image itself.")
             config = ChatConfig(model=self.plans[request.model].config.model, **dict(request.sampling))
-            chat = Chat(request.model, self._load(request.model), add_sampling_defaults(config, self._defaults))
+            tools = check_tools(request.tools)
+            chat = Chat(request.model, self._load(request.model), add_sampling_defaults(config, self._defaults), tools)
             with closing(chat.stream_parts(conversation)) as parts:
                 for part in parts:
                     delta = {"content": part.answer, "reasoning": part.reasoning}
-                    yield {"choices": [{"delta": delta, "finish_reason": part.finish_reason}]}
+                    message = build_call_message(part.calls, conversation)  # replaces the calls' streamed text
+                    yield {"choices": [{"delta": delta, "message": message, "finish_reason": part.finish_reason}]}
         except Exception as error:
             if isinstance(error, ModelError) and self.plans[request.model].uses_ray:
                 self.unload()  # its actor may have died, so the next message starts a new one

@@ -12,6 +12,7 @@ from pydantic import BaseModel, Field, JsonValue
 
 from raylm.config.inference import SamplingConfig
 from raylm.config.ui import UiConfig
+from raylm.data.schema import Tool
 from raylm.errors import ErrorReport, RunDirError
 from raylm.models.files.export_record import read_record
 from raylm.models.files.folder import is_adapter
@@ -53,6 +54,7 @@ class LoadedChat(BaseModel):
     models: list[str]
     """The run's name, followed by its base model's unless there's a `base_problem`."""
     system: str | None
+    tools: list[Tool] = []
     uses_gpu: bool
     takes_turns: bool
     """Whether only one of the models fits at a time."""
@@ -64,6 +66,7 @@ class ReplyRequest(SamplingConfig):
 
     model: str
     messages: list[dict[str, JsonValue]] = Field(min_length=1, fail_fast=True)
+    tools: list[Tool] = Field(default=[], fail_fast=True)
     stream: Literal[True] = True
 
 

@@ -1,5 +1,6 @@
 """The view `#/chat`."""
 
+import json
 import re
 import shutil
 from dataclasses import replace
@@ -12,11 +13,12 @@ from playwright.sync_api import Page
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from raylm.config.ui import UiConfig
+from raylm.data.templates.resolve import load_chat_template
 from raylm.models.files.export_record import find_record
 from raylm.models.template_defaults import set_default_system
 from raylm.runs.events import read_start_time
 from raylm.ui.app import create_app
-from tests.support.tiny_model import build_thinking_model, memorize, set_default_sampling
+from tests.support.tiny_model import build_thinking_model, build_tiny_model, memorize, set_default_sampling
 from tests.support.waiting import wait_until
 from tests.ui.browser import open_page
 from tests.ui.chat.support import run_in_thread
@@ -147,3 +149,54 @@ def test_two_models_stream_side_by_side_and_stop_in_a_browser(tmp_path: Path) ->
         page.get_by_text("No model is loaded.").wait_for()
         page.get_by_text("closed before the response finished").nth(1).wait_for()
         assert find_workers(tmp_path) == []
+
+
+@pytest.mark.slow
+def test_a_call_is_shown_and_its_result_is_typed_in_a_browser(tmp_path: Path) -> None:
+    tools = [{"type": "function", "function": {"name": "weather"}}]
+    function = {"name": "weather", "arguments": {"place": "<b>Oslo</b>"}}
+    base = build_tiny_model(tmp_path / "base", hidden_size=128, max_position_embeddings=2048)
+    export = shutil.copytree(base, write_run(tmp_path / "runs/tuned", [1.0], {"model.path": str(base)}) / "export")
+    tokenizer = AutoTokenizer.from_pretrained(base)
+    tokenizer.chat_template = load_chat_template("qwen2_5_1m", tokenizer, "tiny", {}).export(None)
+    messages = [
+        {"role": "user", "content": "Rain?"},
+        {"role": "assistant", "content": "", "tool_calls": [{"type": "function", "function": function}]},
+        {"role": "tool", "content": "<i>wet</i>"},
+    ]
+    first, second = (
+        tokenizer.apply_chat_template(messages[:end], tools, add_generation_prompt=True, tokenize=False)
+        for end in (1, 3)
+    )
+    model = AutoModelForCausalLM.from_pretrained(base)
+    call = f"<tool_call>\n{json.dumps(function)}\n</tool_call>"
+    memorize(model, tokenizer, {first: f"{call}<|im_end|>", second: "Yes.<|im_end|>"})
+    model.save_pretrained(export)
+    tokenizer.save_pretrained(set_default_sampling(export))
+    started = read_start_time(export.parent)
+    replace(find_record(export), tools=tuple(tools), template_setting="qwen2_5_1m", started=started).write(export)
+
+    with run_in_thread(create_app(UiConfig(folder=str(tmp_path / "runs")))) as url, open_page() as page:
+        page.goto(f"{url}/#/chat")
+        page.get_by_role("button", name="Load").click()
+        page.get_by_role("button", name="Compare").click()
+        page.get_by_role("button", name="Tools: on").click()
+        assert json.loads(page.get_by_label("Tools, as").input_value()) == tools
+        send(page, "Rain?")
+        assert page.locator(".chat-calls pre").text_content() == 'weather({"place": "<b>Oslo</b>"})'
+        assert page.locator(".chat-content").text_content() == ""
+        result = page.get_by_label("Result of weather")
+        result.fill("<i>wet</i>")
+        with page.expect_request("**/chat/reply?*") as sent:
+            result.press("Enter")
+        _, reply, answer = sent.value.post_data_json["messages"]
+        assert answer == {"role": "tool", "tool_call_id": reply["tool_calls"][0]["id"], "content": "<i>wet</i>"}
+        assert page.locator("[aria-busy=false] .chat-content").nth(1).inner_text().strip() == "Yes."
+        page.get_by_role("button", name="Send result").wait_for(state="detached")
+        assert page.locator(".chat-log :is(b, i)").count() == 0
+
+        page.get_by_label("Tools, as").fill("{}")
+        page.get_by_label("Message").fill("Again?")
+        page.get_by_role("button", name="Send").click()
+        assert "aren't a JSON list" in page.get_by_role("alert").inner_text()
+        assert page.get_by_label("Message").input_value() == "Again?"
