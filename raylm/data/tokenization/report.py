@@ -151,6 +151,7 @@ class DataReport:
         calls: Tool -> number of calls in the used rows.
         misfits: (position, problem) of used rows with a call that doesn't fit their tools. A sum of reports has only
             the first few, and `omitted` counts them all.
+        tools_digest: The `digest_tools` that every used row has. None if they differ, or offer no tools.
     """
 
     used: int
@@ -166,6 +167,7 @@ class DataReport:
     uses_fallback_template: bool = False
     calls: Mapping[str, int] = field(default_factory=dict)
     misfits: tuple[tuple[str, str], ...] = ()
+    tools_digest: int | None = None
 
     @property
     def rows(self) -> int:
@@ -200,6 +202,7 @@ class DataReport:
             uses_fallback_template=self.uses_fallback_template or other.uses_fallback_template,
             calls=_add_counts(self.calls, other.calls),
             misfits=(self.misfits + other.misfits)[:_NUM_SHOWN_MISFITS],
+            tools_digest=self.tools_digest if other.tools_digest == self.tools_digest or not other.used else None,
         )
 
     def check(self, where: str, *, on_bad_row: OnBadRow, max_bad_ratio: float, is_partial: bool = False) -> None:
@@ -383,6 +386,7 @@ def make_table(
     num_dropped = np.bincount(source_of_file[np.asarray(rows["file"])], dropped_tokens, len(sources)).tolist()
     reasons = [Counter(row.reason.value for row in rejected if row.source == number) for number in range(len(sources))]
     misfits = rows.select(["file", "index", "line", "misfit"]).filter(pc.and_(used, pc.is_valid(rows["misfit"])))
+    tools_digests = pc.unique(rows["tools_digest"].filter(used).filter(is_new_row))
     report = DataReport(
         used=int(is_new_row.sum()),
         rejected=rejected,
@@ -409,6 +413,7 @@ def make_table(
             (format_position(files[row["file"]].path, row["index"], row["line"]), row["misfit"])
             for row in misfits.to_pylist()
         ),
+        tools_digest=tools_digests[0].as_py() if len(tools_digests) == 1 else None,
     )
     return table, report
 
