@@ -4,15 +4,14 @@ survive a new length limit."""
 import json
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
 from typing_extensions import TypedDict  # pydantic needs this one before Python 3.12
 
 from raylm.config.generate import GenerateConfig
-from raylm.data.problems import RowProblem
-from raylm.data.row_json import MAX_DEPTH, SpelledFloat, load_json, read_marks
+from raylm.data.files.cells import load_cells
+from raylm.data.row_json import SpelledFloat
 
 Line = dict[str, Any]
 """The JSON object in one line of an input or output file."""
@@ -33,13 +32,8 @@ def load_line(text: str | bytes) -> Any:
 
 
 def read_own_values(text: str) -> Line:
-    """Returns a row's values as the user wrote them, even if it's unusable. It has none if it isn't a JSON object."""
-    with suppress(ValueError, RecursionError, RowProblem):
-        if text.count("[") + text.count("{") > MAX_DEPTH:
-            load_json(text)  # refuses a row that's nested too deeply to be written
-        if isinstance(row := load_line(text), dict):
-            return dict(read_marks(row, text))
-    return {}
+    """Returns a row's values as the user wrote them, for an output line."""
+    return load_cells(text, _DECODER)
 
 
 class ResultBatch(TypedDict):

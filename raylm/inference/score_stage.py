@@ -5,7 +5,7 @@ import time
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 from raylm.config.data import DataConfig
 from raylm.config.score import ScoreConfig
@@ -14,18 +14,21 @@ from raylm.data.files.readers import RawRow
 from raylm.data.formats.content import load_row, parse_container
 from raylm.data.formats.parsed_row import ParsedRow
 from raylm.data.formats.reasoning import get_final_answer
-from raylm.data.formats.renaming import rename_columns
+from raylm.data.formats.renaming import COMPLETION_KEYS, PROMPT_SOURCE_KEYS, get_mapped_columns, rename_columns
 from raylm.data.problems import RowProblem, as_row_problem
 from raylm.data.prompts import parse_completions, reject_empty_prompt
+from raylm.data.row_json import MissingText
 from raylm.data.schema import build_conversation, format_as_text, parse_messages
-from raylm.inference.answers import Line, ResultBatch
+from raylm.inference.answers import Line, ResultBatch, read_own_values
 from raylm.inference.batches import InputRow, RowBatch
 from raylm.inference.stage import Stage
+from raylm.inference.tables import rename_inputs
 
 if TYPE_CHECKING:
     from raylm.objectives.roles import ModelUse
 
 _RESULT_FIELDS = ("score", "scores", "error", "error_kind")
+_TEXT_KEYS = {"system", *PROMPT_SOURCE_KEYS, *COMPLETION_KEYS}
 _ANSWERED_COLUMNS = {"messages", "prompt", "system", "tools", "answer", "answers"}
 """The columns that are scored in a dataset that has answers next to its prompts."""
 
@@ -63,8 +66,9 @@ class BatchScorer:
     def score(self, batch: RowBatch) -> ResultBatch:
         """Returns a batch's rows with their scores. Raises ModelError if the model overflows."""
         start_time = time.monotonic()
+        file = batch["file"]
         raw_rows = [InputRow(*raw) for raw in batch["rows"]]
-        rows = [(_rename_clashes(raw.read_values()), self._tokenize_row(batch["file"], raw)) for raw in raw_rows]
+        rows = [(_read_columns(raw, self._files[file]), self._tokenize_row(file, raw)) for raw in raw_rows]
         sequences = [tokens for _, completions in rows if isinstance(completions, list) for tokens in completions]
         scores = iter(self._model.score(sequences))
         lines = []
@@ -82,7 +86,7 @@ class BatchScorer:
             else:
                 lines.append({**row, "scores": values})
         return {
-            "file": batch["file"],
+            "file": file,
             "num_rows": batch["num_rows"],
             "start": batch["start"],
             "stop": batch["start"] + len(rows),
@@ -118,15 +122,18 @@ def select_scores(line: Line) -> Line:
     return scores or {"score": None, "error": line["error"], "error_kind": line["error_kind"]}
 
 
-def _rename_clashes(row: Line) -> Line:
-    """A result keeps its name, so an input column with the same one gets a prefix."""
-
-    def rename(name: str) -> str:
-        while name in row:
-            name = f"input_{name}"
-        return name
-
-    return {rename(name) if name in _RESULT_FIELDS else name: value for name, value in row.items()}
+def _read_columns(raw: InputRow, file: SourceFile) -> Line:
+    """Returns a row's columns for its output line. A sheet's prompts and answers stay as they were scored, so that
+    training gets the same text: `15%` for a workbook's 0.15, and no input for a `NULL`."""
+    values = raw.read_values()
+    mapped = get_mapped_columns(file.columns)
+    for name, cell in (read_own_values(raw.text or "") if raw.cells else values).items():
+        key = file.aliases.get(name, name)
+        if isinstance(cell, MissingText) and key in ("input", "system"):
+            values[name] = None
+        elif name in mapped or key in _TEXT_KEYS:
+            values[name] = cell
+    return dict(zip(rename_inputs(list(values), _RESULT_FIELDS), values.values(), strict=True))
 
 
 def _parse_row(raw: RawRow, file: SourceFile, role_map: Mapping[str, str]) -> list[ParsedRow]:
@@ -152,11 +159,13 @@ def _list_completions(row: dict[str, Any]) -> list[dict[str, Any]]:
 
     Returns none for a prompt-completion dataset, which also has the column `completion`, but is parsed as in training.
     """
-    if "completion" in row and ("finish_reason" in row or "error_kind" in row):
-        return [row]
-    completions = row.get("completions")
+    # In a table, one failed row gives all rows the columns `completion` and `error_kind`.
+    completions = parse_container(row.get("completions") or None)
     if isinstance(completions, list) and all(isinstance(item, dict) and "completion" in item for item in completions):
-        return completions
+        return cast("list[Line]", completions)
+    if "completion" in row and ("finish_reason" in row or "error_kind" in row):
+        has_failed = row.get("error_kind") and not row["completion"] and not row.get("finish_reason")
+        return [{"completion": None} if has_failed else row]  # a workbook's empty cell is read as text
     answers = [row] if "answer" in row else parse_container(row.get("answers") or [])
     listed = answers if isinstance(answers, list) else [answers]
     lines = [answer if isinstance(answer, dict) else {"answer": answer} for answer in listed]

@@ -45,7 +45,7 @@ class Table:
             self._sizes.append(len(part))
             self._inputs |= dict.fromkeys(inputs)
             self._results |= dict.fromkeys(results)
-        self.names = [*_rename_inputs(list(self._inputs), list(self._results)), *self._results]
+        self.names = [*rename_inputs(list(self._inputs), list(self._results)), *self._results]
 
     def __iter__(self) -> Iterator[list[Column]]:
         """Yields the columns of each part."""
@@ -91,7 +91,7 @@ class TableSource:
             return _convert_to_pandas(self.build_table(lines))
         results = _convert_to_pandas(({}, self.select_results(line)) for line in lines)
         inputs = self.frames[folders.pop()].iloc[: len(results)]
-        inputs = inputs.set_axis(_rename_inputs(list(inputs.columns), list(results.columns)), axis="columns")
+        inputs = inputs.set_axis(rename_inputs(list(inputs.columns), list(results.columns)), axis="columns")
         return pd.concat([inputs, results.set_axis(inputs.index)], axis="columns")
 
     def _check_versions(self) -> None:
@@ -114,7 +114,7 @@ def _get_folder(file: SourceFile) -> str:
     return file.path.rpartition("/")[0]
 
 
-def _rename_inputs(names: Sequence[str], results: Sequence[str]) -> list[str]:
+def rename_inputs(names: Sequence[str], results: Sequence[str]) -> list[str]:
     """A result keeps its name, so an input column with the same one gets a prefix."""
     renamed = []
     for name in names:

@@ -17,6 +17,8 @@ from raylm.errors import ColumnsError, ConfigError, ModelError
 from raylm.inference.result_log import ResultLog
 from raylm.inference.score_stage import _parse_generated_row
 from tests.data.support import bot, chat, user
+from tests.inference.backends.scripted_server import answer, serve_script
+from tests.support.workbooks import build_workbook
 
 ROWS: list[dict[str, Any]] = [
     chat("who?", "yes, me"),
@@ -46,8 +48,8 @@ def _expected(folder: Path, *answers: str) -> list[float]:
     model = AutoModelForSequenceClassification.from_pretrained(folder / "export")
     tokenizer = AutoTokenizer.from_pretrained(folder / "export")
     scores = []
-    for answer in answers:
-        text = tokenizer.apply_chat_template([user("who?"), bot(answer)], tokenize=False)
+    for reply in answers:
+        text = tokenizer.apply_chat_template([user("who?"), bot(reply)], tokenize=False)
         with torch.no_grad():
             scores.append(float(model(tokenizer(text, return_tensors="pt").input_ids).logits[0, 0]))
     return scores
@@ -148,6 +150,27 @@ def test_own_values_stay_and_the_output_can_be_scored_and_trained_on(reward_mode
         assert main(["data", "preview", str(reward_model / "export"), f"data={output}", "max_bad_ratio=0.5"]) == 0
     line = json.loads(second.read_text().splitlines()[0])
     assert line["input_input_score"] == line["score"] == pytest.approx(_expected(reward_model, "yes")[0], abs=1e-4)
+
+
+def test_json_lines_keep_a_sheets_prompts_and_answers_as_they_were_scored(reward_model: Path, tmp_path: Path) -> None:
+    sheet = [["Instruction", "Input", "Output", "share"], ["who?", "NULL", (0.15, "0%"), (0.125, "0%")]]
+    (tmp_path / "in.xlsx").write_bytes(build_workbook({"Sheet": sheet}))
+    raylm.score(reward_model, data=tmp_path / "in.xlsx", output=tmp_path / "out.jsonl")
+    line = json.loads((tmp_path / "out.jsonl").read_text())
+    assert line.pop("score") == pytest.approx(_expected(reward_model, "15%")[0], abs=1e-4)
+    assert line == {"Instruction": "who?", "Input": None, "Output": "15%", "share": 0.125}
+
+
+@pytest.mark.parametrize("suffix", ["parquet", "xlsx"])
+def test_a_table_with_several_answers_and_a_failed_row(suffix: str, reward_model: Path, tmp_path: Path) -> None:
+    answers = tmp_path / f"answers.{suffix}"
+    with serve_script() as server:
+        server.reply = lambda _: answer("yes", "stop")
+        frame = pd.DataFrame({"prompt": ["who?", ""]})
+        raylm.generate(f"{server.url}#m", data=frame, output=answers, n=2, temperature=1.0)
+    scored = raylm.score(reward_model, data=answers, output=tmp_path / "out.jsonl").dataframe
+    assert list(scored.scores[0]) == pytest.approx(_expected(reward_model, "yes", "yes"), abs=1e-4)
+    assert scored.error[1] == "has no completion: has an empty prompt."
 
 
 def test_generated_completions_are_scored_without_their_thinking() -> None:

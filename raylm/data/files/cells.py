@@ -52,7 +52,7 @@ def read_cells(path: str, options: ReadOptions) -> Iterator[Cells]:
     for row in read_rows(path, options, _CELL_READERS):
         if row.unread:
             raise DataError(format_path(path), row.problem, "Run the command again.")
-        cells = row.cells if isinstance(row, _CellRow) else _load_cells(row.text or "")
+        cells = row.cells if isinstance(row, _CellRow) else load_cells(row.text or "")
         if get_suffix(path) in TEXT_SUFFIXES:  # its other keys are instructions for training
             cells = {name: cell for name, cell in cells.items() if name in ("text", "images")}
         yield cells
@@ -83,11 +83,12 @@ def _name_cells(pairs: Iterable[tuple[str, Any]]) -> Cells:
 _DECODER = json.JSONDecoder(parse_float=SpelledFloat, parse_constant=SpelledFloat, object_pairs_hook=_name_cells)
 
 
-def _load_cells(text: str) -> Cells:
+def load_cells(text: str, decoder: json.JSONDecoder = _DECODER) -> Cells:
+    """Returns the values in a row's JSON text, even if the row is unusable. It has none if it isn't an object."""
     with suppress(ValueError, RecursionError, RowProblem):
         if text.count("[") + text.count("{") > MAX_DEPTH:
             load_json(text)  # refuses a row that's nested too deeply to be written
-        if isinstance(row := _DECODER.decode(text), dict):
+        if isinstance(row := decoder.decode(text), dict):
             return dict(read_marks(row, text))  # rows that a run has saved may have marks
     return {}
 
@@ -116,7 +117,7 @@ def _read_table(path: str, options: ReadOptions) -> Iterator[RawRow]:
         if has_pickles(batch.schema):
             rows = _split_rows({}, batch.num_rows)
         elif batch.column_names == [JSON_COLUMN]:
-            rows = (_load_cells(str(text)) for text in batch[0].to_pylist())
+            rows = (load_cells(str(text)) for text in batch[0].to_pylist())
         else:
             rows = _split_rows(_name_cells(zip(batch.column_names, batch.columns, strict=True)), batch.num_rows)
         yield from (_CellRow(0, 0, None, cells=cells) for cells in rows)
