@@ -34,6 +34,11 @@ MetricName = Literal[
     "f1",
     "parses",
     "field_accuracy",
+    "right_tool",
+    "argument_accuracy",
+    "missed_calls",
+    "unwanted_calls",
+    "invalid_calls",
     "chrf",
     "bleu",
     "rouge_l",
@@ -45,6 +50,8 @@ OPEN_ANSWER_METRICS = ("chrf", "bleu", "rouge_l", "finished")
 """Metrics that need the whole answer, even if it's far longer than the reference."""
 ANSWER_METRICS = ("exact_match", "precision", "recall", "f1", "parses", "field_accuracy", *OPEN_ANSWER_METRICS)
 """Metrics for which the model generates an answer to each row of a dataset."""
+CALL_METRICS = ("right_tool", "argument_accuracy", "missed_calls", "unwanted_calls", "invalid_calls")
+"""Metrics for rows that offer tools."""
 
 
 class TaskConfig(BaseConfig):
@@ -127,6 +134,18 @@ class JudgeConfig(BatchSamplingConfig, InferenceConfig):
     """Tells the judge what makes an answer better."""
 
 
+class MistakesConfig(BaseConfig):
+    """A file of training data made from the new model's wrong answers."""
+
+    MAIN_SETTING = "output"
+
+    output: Location
+    """Path or URI of a new `.jsonl` file."""
+    pairs: bool = False
+    """Write preference pairs for DPO, instead of rows that end with the right answer. Empty answers and calls that
+    don't parse make no pair."""
+
+
 class ComparisonConfig(BaseConfig):
     """The settings of `EvaluateConfig` that also apply to saved results."""
 
@@ -180,10 +199,13 @@ class EvaluateConfig(SheetChoices, BatchSamplingConfig, InferenceConfig):
     metrics: tuple[MetricName, ...] = ()
     """Metrics to report (docs/evaluation.md#scoring-answers). `loss` is in nats per token. Default: accuracy for tasks
     and preference pairs, and loss and perplexity for other datasets. If the references are labels, JSON objects or
-    lists, answers are scored too."""
+    lists, answers are scored too. Tool calls are always scored."""
     margin: Margins = {}
     """The largest acceptable drop in a metric, as in `margin.exact_match=0.05` for five points. Used by
     `--fail-if worse` (docs/evaluation.md#stopping-a-bad-deployment)."""
+    mistakes: MistakesConfig | None = None
+    """Saves the questions that `model` gets wrong as training data, as in `mistakes=mistakes.jsonl`. A run that's
+    trained on them gets no verdict on the same `data`."""
     find_near_duplicates: bool = True
     """When evaluating a run, reread its training data to report near duplicates and keep training rows out of
     comparisons."""
@@ -244,5 +266,5 @@ class EvaluateConfig(SheetChoices, BatchSamplingConfig, InferenceConfig):
     def scores_rows(self) -> bool:
         """Whether the text in `data` is itself scored, for a loss or a preference."""
         is_default = not self.metrics and not self.judge
-        has_row_metric = is_default or any(name not in (*ANSWER_METRICS, "win_rate") for name in self.metrics)
+        has_row_metric = is_default or not {*ANSWER_METRICS, *CALL_METRICS, "win_rate"}.issuperset(self.metrics)
         return bool(self.data) and not self.rewards and has_row_metric

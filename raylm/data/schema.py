@@ -40,7 +40,7 @@ IMAGE_MARK = "\ufdd0"
 """Marks an image's position in a message. Unicode reserves this character for internal use."""
 _LOSS_KEYS = ("train", "loss", "weight", "loss_weight")
 """Keys that remove the loss of a message: in raylm, AgentInstruct, OpenAI's format and LLaMA-Factory."""
-MESSAGE_KEYS = frozenset((*_TEXT_KEYS, *_LOSS_KEYS, "tool_calls", "function_call", "tool_call_id"))
+MESSAGE_KEYS = frozenset((*_TEXT_KEYS, *_LOSS_KEYS, "tool_calls", "function_call", "tool_call_id", "corrects_row"))
 """Supported message keys. Any others are counted and ignored."""
 _BASIC_KEYS = frozenset(("role", "content", "from", "value"))
 """The keys for a message's role and text, in OpenAI's style and in ShareGPT's."""
@@ -77,6 +77,7 @@ class Message(TypedDict, total=False):
         role: One of ROLES.
         tool_calls: In OpenAI's format, with the arguments as an object.
         train: False removes the loss.
+        corrects_row: Names the evaluated row on which a model got this answer wrong. The model never sees it.
         images: Reference of the image at each IMAGE_MARK; None for the next image of the row.
     """
 
@@ -87,6 +88,7 @@ class Message(TypedDict, total=False):
     name: str
     tool_call_id: str
     train: bool
+    corrects_row: str
     images: list[str | None]
 
 
@@ -318,7 +320,7 @@ def _parse_message(where: str, message: JsonValue, role_map: Mapping[str, str]) 
     reasoning = reasoning or parts.reasoning
     if reasoning:
         result["reasoning"] = check_text(reasoning, f"{where}: reasoning")
-    for key in ("name", "tool_call_id"):
+    for key in ("name", "tool_call_id", "corrects_row"):
         if isinstance(message.get(key), str):
             result[key] = check_text(message[key], f"{where}: {key}")
     if not _is_trained(message, where):

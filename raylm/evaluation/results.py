@@ -15,7 +15,7 @@ from raylm.storage.paths import AnyPath
 from raylm.stored.reader import Stored
 from raylm.utils.keys import compute_key
 
-KindName = Literal["labels", "objects", "lists", "text"]
+KindName = Literal["labels", "objects", "lists", "calls", "text"]
 ItemCounts = dict[str, tuple[int, int, int]]
 """Class -> the numbers of an answer's right items, of all its items, and of its reference's items."""
 
@@ -24,6 +24,7 @@ class RowResult(TypedDict, total=False):
     """One line of a results file. It has an `id`, and either an `error` or the scores that its task has."""
 
     id: int
+    row: int  # of a conversation's turn, which has an id of its own
     row_digest: str
     group: str  # the same for rows that aren't independent
     is_divided: bool  # its file or opening prompt is too dominant to be one group
@@ -50,6 +51,12 @@ class RowResult(TypedDict, total=False):
     item_counts: ItemCounts
     right_fields: int
     fields: int  # of the reference
+    right_tool: bool
+    right_arguments: int
+    arguments: int  # of the reference, if it has any
+    missed_call: bool  # if the reference makes a call
+    unwanted_call: bool  # if it doesn't
+    invalid_call: bool
     finished: bool
     wins: bool
     chrf: float
@@ -77,6 +84,9 @@ Results = Mapping[str, Sequence[RowResult]]
 """Task -> the result of each row."""
 ANSWERED = "-answers"
 JUDGED = "-judged"
+TOOL_TURNS = "-tool-turns"
+AFTER_RESULTS = "-after-results"
+ENDINGS = (ANSWERED, JUDGED, TOOL_TURNS, AFTER_RESULTS)
 """These end the names of a dataset's generative tasks, which are stored next to its loss."""
 
 
@@ -87,12 +97,12 @@ def is_counted(line: RowResult) -> bool:
 
 def name_dataset(task: str) -> str:
     """Returns the name of a generative task's dataset."""
-    return re.sub(f"({ANSWERED}|{JUDGED})$", "", task)
+    return re.sub(f"({'|'.join(ENDINGS)})$", "", task)
 
 
 def list_dataset_tasks(datasets: Iterable[str]) -> set[str]:
     """Returns the names that these datasets' tasks can have."""
-    return {name + ending for name in datasets for ending in ("", ANSWERED, JUDGED)}
+    return {name + ending for name in datasets for ending in ("", *ENDINGS)}
 
 
 def name_folder(label: str, *content: object) -> str:
@@ -135,7 +145,7 @@ def _read_lines(file: AnyPath) -> list[RowResult]:
     for number, text in enumerate(texts, 1):
         try:
             line = _ROW.parse(json.loads(text))
-            if "error" not in line and not line.keys() & {"correct", "nats", "reward", "chrf", "wins"}:
+            if "error" not in line and not line.keys() & {"correct", "exact_match", "nats", "reward", "chrf", "wins"}:
                 raise ValueError
             if not all(map(math.isfinite, (line.get("nats", 0), line.get("reward", 0), line.get("margin", 0)))):
                 line = {"id": line["id"], "error": "its score is NaN or infinite.", "error_kind": "not finite"}

@@ -5,7 +5,7 @@ Each model's results and each report get a folder that's named after its content
 
 import logging
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from types import MappingProxyType
 from typing import TYPE_CHECKING
 
@@ -18,12 +18,15 @@ from raylm.evaluation.comparison.report import TaskResult, Unused, find_unused, 
 from raylm.evaluation.comparison.statistics import METRICS, check_metrics
 from raylm.evaluation.comparison.table import format_results
 from raylm.evaluation.comparison.verdicts import Verdict
+from raylm.evaluation.corrections import MistakesFile, check_mistakes, write_mistakes
 from raylm.evaluation.display.mistakes import collect_answers, format_answers
 from raylm.evaluation.display.page import add_evaluation_to_run, write_evaluation_report
 from raylm.evaluation.display.tracking import track_evaluation
 from raylm.evaluation.measuring.cache import open_cache
+from raylm.evaluation.measuring.call_parsers import check_call_parsers
 from raylm.evaluation.measuring.candidates import (
     Candidate,
+    can_compute_loss,
     inspect_model,
     limit_answers,
     locate_models,
@@ -40,6 +43,7 @@ from raylm.evaluation.overlap.duplicates import (
     read_near_duplicates,
     store_near_duplicates,
     summarize_without_duplicates,
+    withhold_verdicts,
 )
 from raylm.evaluation.questions.jobs import Job, add_digests, check_jobs, read_dataset_jobs, read_task_jobs
 from raylm.evaluation.questions.tasks import load_tasks
@@ -69,10 +73,11 @@ class EvaluationResult(ReadableResult):
         results: One for each task and metric.
         folders: Model -> folder with a file for each task.
         report: Path or URI of the HTML report.
-        answers: Task -> its 100 worst answers, its number of mistakes, and a `breakdown` by label or JSON field.
+        answers: Task -> its 100 worst answers, its number of mistakes, and a `breakdown` by label, field or argument.
         unused: Task -> model -> rows without a result.
         check: Whether the new model is not worse, as for `--fail-if worse`.
         near_duplicates: The rows that nearly repeat a training row of a run, and the results without them.
+        mistakes: The `path` and `num_rows` of the file that the `mistakes` setting asks for.
 
     Example:
         result = raylm.evaluate({"model": "runs/mine", "data": "heldout.jsonl"})
@@ -86,6 +91,7 @@ class EvaluationResult(ReadableResult):
     unused: Unused
     check: Check
     near_duplicates: DuplicateReport
+    mistakes: MistakesFile | None = None
 
     @property
     def verdict(self) -> Verdict:
@@ -115,6 +121,8 @@ class EvaluationResult(ReadableResult):
         table = format_results([*self.results, *self.near_duplicates.labeled_results], self.unused)
         notes = [shorten_paths(note) for note in self.near_duplicates.format_summary()]
         paths = [f"results: {' '.join(self.folders.values())}", f"report: {self.report}"]
+        if self.mistakes:
+            paths.append(str(self.mistakes))
         return escape_controls("\n".join([table, *notes, *format_answers(self.answers), *map(shorten_paths, paths)]))
 
 
@@ -131,7 +139,8 @@ def run_evaluation(explicit: EvaluateConfig) -> EvaluationResult:
 
     # Read all rows. A dataset's prompts depend on the new model's chat template and system prompt.
     jobs = read_task_jobs(config)
-    is_scored = config.scores_rows or not all(job.is_generative for job in jobs)
+    has_loss = can_compute_loss(config, plans)
+    is_scored = (config.scores_rows and has_loss) or not all(job.is_generative for job in jobs)
     candidates = [inspect_model(config, plan, is_scored=is_scored) for plan in plans]
     tokenizer_folders = [candidate.tokenizer_folder for candidate in candidates]
     config = add_exported_system(config, tokenizer_folders[-1])
@@ -140,12 +149,16 @@ def run_evaluation(explicit: EvaluateConfig) -> EvaluationResult:
     keeps_text_bare = record.has_rewards and not record.wants_chat  # backends still add the system prompt to chats
     system = explicit.system if keeps_text_bare else config.system
     pinned = config.replace({"revision": new_config.revision, "system": system})
-    jobs += read_dataset_jobs(pinned, tokenizer_folders[-1], None if config.is_server else new_config.model)
+    weights = None if config.is_server else new_config.model
+    jobs += read_dataset_jobs(pinned, tokenizer_folders[-1], weights, has_loss=has_loss)
     check_jobs(config, jobs)
+    if config.mistakes:
+        check_mistakes(config.mistakes, jobs)
     jobs = [add_digests(config, job, tokenizer_folders) for job in jobs]
 
     # Choose the answers' length and the backend, and check every model before any of them loads.
     candidates = share_prompts(config, explicit, candidates, jobs)
+    jobs = check_call_parsers(config, candidates, jobs)
     jobs = [limit_answers(config, job, candidates) for job in jobs]
     candidates = plan_candidates(config, explicit, candidates, jobs)
     judge = Judge(config, jobs) if config.judge else None
@@ -178,7 +191,7 @@ def run_evaluation(explicit: EvaluateConfig) -> EvaluationResult:
         add_evaluation_to_run(explicit, new_model, jobs, shown, comparison.answers, report, files)
         if not explicit.adapter:
             track_evaluation(new_model, shown, comparison.verdict)
-    return comparison
+    return replace(comparison, mistakes=write_mistakes(config, jobs, results[-1])) if config.mistakes else comparison
 
 
 def check_evaluation(config: EvaluateConfig) -> None:
@@ -213,7 +226,7 @@ def compare_folders(
     models = {name: read_results(folder, list(tasks)) for name, folder in folders.items()}
     near_duplicates = read_near_duplicates(folders, models) if uses_near_duplicates else {}
     trained_ids = collect_trained_ids(near_duplicates)
-    results = summarize_results(models, metrics, trained_ids)
+    results = withhold_verdicts(near_duplicates, summarize_results(models, metrics, trained_ids))
     reported = {result.metric for result in results} & METRICS.keys()
     check_metrics(metrics, reported)
     check_margins(config.margin, reported)

@@ -23,7 +23,7 @@ from raylm.storage.filesystem import format_path
 from raylm.storage.urls import hide_secrets
 from raylm.utils.threads import map_in_threads
 
-RULES_VERSION = 12
+RULES_VERSION = 13
 """Bump it when the same settings start to give different results, such as after a change to prompts or scoring. An
 evaluation's cache then misses, and a resumed `generate` or `score` says so."""
 

@@ -8,7 +8,7 @@ from raylm.utils.formatting import format_count
 Spans = list[tuple[str, bool]]
 """A text in pieces, each with whether it's highlighted as a difference."""
 
-_MAX_LISTED = {"label": 3, "field": 5, "item": 3}
+_MAX_LISTED = {"label": 3, "field": 5, "item": 3, "argument": 5}
 """A field can only be wrong in five ways, so they're all listed."""
 
 
@@ -36,7 +36,7 @@ class ShownAnswers:
 
 @dataclass(frozen=True, slots=True)
 class PartAccuracy:
-    """How the models did on the rows whose reference has a certain label, JSON field or list item.
+    """How the models did on the rows whose reference has a certain label, JSON field, list item or argument.
 
     Attributes:
         accuracy: Model -> the share of these rows that it got right, the new model last.
@@ -53,7 +53,7 @@ class PartAccuracy:
 
 @dataclass(frozen=True, slots=True)
 class Breakdown:
-    """The accuracy for each label, JSON field or list item, worst first.
+    """The accuracy for each label, JSON field, list item or tool's argument, worst first.
 
     Attributes:
         parsed: Model -> the share of its answers that are a JSON object without a code fence. Only for fields.
@@ -61,7 +61,7 @@ class Breakdown:
         num_reordered: Number of the new model's lists that have the right items in another order.
     """
 
-    kind: Literal["label", "field", "item"]
+    kind: Literal["label", "field", "item", "argument"]
     parts: list[PartAccuracy]
     parsed: dict[str, float] = field(default_factory=dict)
     invented: dict[str, int] = field(default_factory=dict)
@@ -70,7 +70,7 @@ class Breakdown:
     @property
     def title(self) -> str:
         """What the table's percentages are."""
-        return f"{'accuracy' if self.kind == 'field' else 'recall'} by {self.kind}, worst first"
+        return f"{'recall' if self.kind in ('label', 'item') else 'accuracy'} by {self.kind}, worst first"
 
     @property
     def table(self) -> list[list[str]]:

@@ -259,13 +259,17 @@ def evaluate(
 
 
 def compare(
-    old: str | Path, new: str | Path, metrics: str | Sequence[str] = (), *, margin: Mapping[str, float] | None = None
+    old: str | Path | EvaluationResult,
+    new: str | Path | EvaluationResult,
+    metrics: str | Sequence[str] = (),
+    *,
+    margin: Mapping[str, float] | None = None,
 ) -> EvaluationResult:
     """Compares two models' saved evaluation results without loading either model.
 
     Args:
-        old: The old model's results folder, written by `evaluate`.
-        new: The new model's results folder. The report is written next to it.
+        old: The old model's result from `evaluate`, or its results folder.
+        new: The same for the new model. The report is written next to its folder.
         metrics: Metrics to compare. The default depends on the task.
         margin: Metric -> the largest acceptable drop, for the result's `check`.
 
@@ -280,11 +284,12 @@ def compare(
     """
     from raylm.config.evaluation import ComparisonConfig
     from raylm.config.load import load_config
-    from raylm.evaluation.run import compare_folders
+    from raylm.evaluation.run import EvaluationResult, compare_folders
     from raylm.runs.outputs import parse_output
 
     config = load_config(ComparisonConfig, {"metrics": metrics, "margin": margin or {}})
-    return compare_folders([parse_output(old), parse_output(new)], config)
+    folders = [list(each.folders.values())[-1] if isinstance(each, EvaluationResult) else each for each in (old, new)]
+    return compare_folders([parse_output(folder) for folder in folders], config)
 
 
 def _refuse_overrides_as_prompts(prompts: object) -> None:

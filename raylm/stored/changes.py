@@ -105,5 +105,16 @@ CHANGES: list[Change] = [
     Added("job", "request.validation_layout.python_literals", was=None),
     Converted("attempt", "settings", conversions.settle_choices),
     Added("attempt", "measured", was={}),
+    Widened("evaluation row", "kind"),
+    Widened("evaluation row", "row"),
+    Widened("evaluation row", "right_tool"),
+    Widened("evaluation row", "right_arguments"),
+    Widened("evaluation row", "arguments"),
+    Widened("evaluation row", "missed_call"),
+    Widened("evaluation row", "unwanted_call"),
+    Widened("evaluation row", "invalid_call"),
+    Widened("evaluation report", "answers.*.breakdown.kind"),
+    Widened("run evaluation", "datasets.*.answers.*.breakdown.kind"),
+    Added("near duplicates", "*.*.*.has_corrections", was=False),
 ]
 """An entry's `kind` is the name of a `Stored` type, or `settings` for training settings wherever they're stored."""

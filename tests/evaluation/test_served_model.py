@@ -209,7 +209,7 @@ def test_mistakes_about_a_server_are_explained(url: str, settings: dict[str, Any
     with pytest.raises(ServingError, match=r"127\.0\.0\.1:1/v1: is not responding"):
         raylm.evaluate({"model": "http://127.0.0.1:1/v1", **settings})
     with pytest.raises(ConfigError, match=r"is not a vLLM server, .* or set rewards"):
-        raylm.evaluate({"model": f"{url}#echo", "data": settings["data"]})
+        raylm.evaluate({"model": f"{url}#echo", "data": settings["data"], "metrics": "loss"})
     (tmp_path / "score.py").write_text(SCORE.replace("limit):", "missing):"))
     with pytest.raises(ConfigError, match="requires the argument missing, but the dataset has no such column"):
         raylm.evaluate({"model": f"{url}#echo", **settings})

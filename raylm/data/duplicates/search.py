@@ -55,6 +55,7 @@ class NearDuplicates:
         problem: Why the rows were not checked. Empty if they were.
         exact_ids: Ids of the evaluation rows that equal a training row, including its completion, or share a block
             of plain text with one.
+        has_corrections: Whether training rows were made from a model's mistakes on these rows.
     """
 
     num_rows: int = 0
@@ -62,6 +63,7 @@ class NearDuplicates:
     examples: list[DuplicateExample] = field(default_factory=list)
     problem: str = ""
     exact_ids: list[int] = field(default_factory=list)
+    has_corrections: bool = False
 
     def describe(self, original: str) -> str:
         """See `describe_count`."""

@@ -19,6 +19,7 @@ from raylm.data.formats.parsed_row import ParsedRow
 from raylm.data.formats.renaming import rename_columns
 from raylm.data.problems import RowProblem
 from raylm.data.schema import IGNORE_INDEX
+from raylm.utils.keys import compute_key
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,6 +34,7 @@ class RowText:
         is_tokens: Whether the row has only token ids. The texts then have these as words.
         system: The system prompt. It is compared only in place of a fixed prompt, and only if it is not fixed too.
         is_plain_text: Whether the row is a document or a part of one.
+        corrects: For a row made from an evaluation's mistake, the `name_corrected_row` of the evaluated row.
     """
 
     prompt: str
@@ -41,14 +43,19 @@ class RowText:
     is_tokens: bool = False
     system: str = ""
     is_plain_text: bool = False
+    corrects: str = ""
 
     @property
     def digests(self) -> list[int]:
-        """64-bit hashes that are the same for exact copies in any format: one per block of plain text, or else one."""
+        """64-bit hashes that are the same for exact copies in any format: one per block of plain text, or else one.
+
+        A correction also has the digest of a row whose whole text is the name in `corrects`.
+        """
         if self.is_plain_text and (blocks := hash_blocks(self.prompt)):
             return blocks
         if self.system or self.completion or self.images:
-            return [hash_block(json.dumps([self.system, self.prompt, self.completion, self.images]))]
+            own = hash_block(json.dumps([self.system, self.prompt, self.completion, self.images]))
+            return [own, hash_block(self.corrects)] if self.corrects else [own]
         return [hash_block(self.prompt)]
 
 
@@ -70,6 +77,11 @@ def read_row_text(raw: RawRow, file: SourceFile, role_map: Mapping[str, str]) ->
     """Returns a row's texts, or None if it's malformed."""
     row = parse_compared_row(raw, file, role_map)
     return _extract_text(row, file.image_folder or file.path) if row else None
+
+
+def name_corrected_row(raw: RawRow, text: RowText) -> str:
+    """Returns a name for an evaluated row. It covers the position, so a stray copy in another file has another name."""
+    return compute_key(raw.index, text.prompt, text.completion)[:16]
 
 
 def parse_compared_row(raw: RawRow, file: SourceFile, role_map: Mapping[str, str]) -> ParsedRow | None:
@@ -113,7 +125,8 @@ def _extract_text(row: ParsedRow, path: str) -> RowText:
     turns = [_describe_turn(message) for message in messages if message["role"] not in ("system", "user")]
     images = [locate_image(str(image), path) for message in messages for image in message.get("images", ())]
     system = "\n".join(message["content"] for message in messages if message["role"] == "system")
-    return RowText(join_user_messages(messages), "\n".join(turns), " ".join(images), system=system)
+    corrects = "".join(message.get("corrects_row", "") for message in messages)
+    return RowText(join_user_messages(messages), "\n".join(turns), " ".join(images), system=system, corrects=corrects)
 
 
 def _describe_turn(message: Mapping[str, Any]) -> str:

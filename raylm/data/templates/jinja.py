@@ -138,6 +138,7 @@ def _convert_for_template(message: Mapping[str, Any]) -> dict[str, Any]:
     """Returns the message in the form in which vLLM passes it to templates: with its thinking under two keys."""
     served = dict(message)
     served.pop("train", None)
+    served.pop("corrects_row", None)
     served.pop("images", None)
     if thinking := message.get("reasoning"):
         served["reasoning_content"] = thinking

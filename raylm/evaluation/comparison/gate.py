@@ -10,7 +10,7 @@ from types import MappingProxyType
 from typing import Literal
 
 from raylm.errors import ConfigError, join_names
-from raylm.evaluation.comparison.report import TaskResult, Unused, explain_verdicts, name_test
+from raylm.evaluation.comparison.report import TaskResult, Unused, covers_task, explain_verdicts, name_test
 from raylm.evaluation.comparison.statistics import METRICS
 from raylm.evaluation.comparison.table import format_metric
 from raylm.evaluation.comparison.truncation import FAILED_REWARD
@@ -82,7 +82,7 @@ def _select_tests(results: Sequence[TaskResult], margins: Mapping[str, float]) -
 
 def _list_gaps(results: Sequence[TaskResult], unused: Unused) -> list[str]:
     """Returns the tasks whose left-out rows could hide a regression."""
-    num_compared = {result.task: result.rows + result.trained for result in results if result.metric in METRICS}
+    num_compared = {result.task: result.rows + result.trained for result in results if covers_task(result)}
     gaps = []
     for task, models in unused.items():
         old, new = (

@@ -29,9 +29,18 @@ from raylm.evaluation.comparison.truncation import (
     settle_unknown,
 )
 from raylm.evaluation.comparison.verdicts import UnusedRows, Verdict, decide_verdict, group_unused
+from raylm.evaluation.kinds.calls import Calls
 from raylm.evaluation.kinds.detection import find_most_common_answer, may_be_guessing, read_kind
 from raylm.evaluation.kinds.labels import Labels
-from raylm.evaluation.results import ANSWERED, JUDGED, Results, RowResult, list_dataset_tasks, name_dataset
+from raylm.evaluation.results import (
+    AFTER_RESULTS,
+    ENDINGS,
+    TOOL_TURNS,
+    Results,
+    RowResult,
+    list_dataset_tasks,
+    name_dataset,
+)
 from raylm.utils.formatting import format_count
 
 Unused = dict[str, dict[str, list[UnusedRows]]]
@@ -48,10 +57,11 @@ _DOUBTS = {
 }
 _GUESSING = "the new model may be guessing: its answers fit their own references no better than shuffled ones"
 _NO_GAIN = "the loss is lower, but that gets no verdict, because the answers show no gain"
-_FORM_METRICS = ("finished", "parses")
-"""These can't make a model better, since an empty answer finishes, and an empty object parses."""
-_TRADED_METRICS = ("precision", "recall")
-"""One can be bought with the other, so they only get a verdict if the user asks for them."""
+_FORM_METRICS = ("finished", "parses", "invalid_calls")
+"""These can't make a model better, since an empty answer finishes and has no invalid call, and `{}` parses."""
+_TRADED_METRICS = ("precision", "recall", "missed_calls", "unwanted_calls", "invalid_calls")
+"""One can be bought with another, so they only get a verdict if the user asks for them."""
+_TOO_SMALL = f"a result on fewer than {MIN_ROWS} conversations gets no verdict"
 _BY_POSITION = "the judge chose by position in most pairs. Use a stronger judge"
 
 
@@ -134,12 +144,12 @@ def _flag_guessing(
 
     A base model rarely answers with a bare label or list, so any fine-tune would beat it just by learning the format.
     """
-    guessed = set()
+    tasks: set[str] = set()
     for task, lines in new.items():
         trained = trained_ids.get(task, ())
         if may_be_guessing([line for line in lines if line["id"] not in trained]):
-            guessed.add(name_dataset(task))
-    tasks = list_dataset_tasks(guessed)
+            # Few turns after a result make another call, so they say little about the rest of their dataset.
+            tasks |= {task} if task.endswith(AFTER_RESULTS) else list_dataset_tasks([name_dataset(task)])
     return [
         replace(result, verdict="may be guessing") if result.verdict == "better" and result.task in tasks else result
         for result in results
@@ -151,7 +161,7 @@ def _withhold_loss_gains(results: Sequence[TaskResult], new: Results) -> list[Ta
     answered = [
         result
         for result in results
-        if result.task.endswith((ANSWERED, JUDGED)) and not any("nats" in line for line in new[result.task])
+        if result.task.endswith(ENDINGS) and not any("nats" in line for line in new[result.task])
     ]
     with_gain = {name_dataset(result.task) for result in answered if result.verdict == "better"}
     without_gain = {name_dataset(result.task) for result in answered} - with_gain
@@ -190,7 +200,7 @@ def _summarize_tasks(
     for task in tasks:
         trained = trained_ids.get(task, ()) if others or _is_reward_model(first[task]) else ()
         results += _summarize_task(task, _select_task(models, task), metrics, trained, ending)
-    return _add_verdicts(results, untested=set(_TRADED_METRICS) - set(metrics))
+    return _add_verdicts(results, metrics)
 
 
 def find_unused(models: Mapping[str, Results]) -> Unused:
@@ -266,6 +276,7 @@ def _summarize_task(
     results = []
     for name in names:
         metric = METRICS[name]
+        old, new = ([line for line in lines if metric.value in line] for lines in (aligned[0], aligned[-1]))
         tied = list_tied(metric, old, new) if ending == "worst with ties" else []
         if ending == "best":
             new, old = settle_unknown(metric, new, old)
@@ -275,7 +286,7 @@ def _summarize_task(
         result = TaskResult(
             task=task,
             metric=name,
-            rows=len(ids),
+            rows=len(new),
             groups=count_groups(new),
             tied=len(tied),
             trained=len(common) - len(ids),
@@ -290,8 +301,8 @@ def _summarize_task(
             difference = compare_paired(metric, old, new) if len(models) > 1 else compare_with_chance(new)
             max_drop = None if problem or result.groups < MIN_ROWS else compute_max_drop(metric, difference, old, new)
             result = replace(result, difference=difference, problem=problem, max_drop=max_drop)
-        if len(models) > 1 and metric.is_accuracy:
-            rows = list(zip(ids, old, new, strict=True))
+        if len(models) > 1 and metric.is_accuracy and metric.higher_is_better:
+            rows = [(after["id"], before, after) for before, after in zip(old, new, strict=True)]
             gained = [row for row, before, after in rows if after[metric.value] and not before[metric.value]]
             lost = [row for row, before, after in rows if before[metric.value] and not after[metric.value]]
             result = replace(result, gained=gained, lost=lost)
@@ -374,10 +385,15 @@ def _select_metrics(old: Sequence[RowResult], new: Sequence[RowResult], names: S
     Args:
         names: Those that the user wants; a task that has none of them gets its default.
     """
-    available = [name for name, metric in METRICS.items() if all(metric.value in line for line in (*old, *new))]
-    if chosen := [name for name in names if name in available]:
-        return ["reward", *chosen] if "reward" in available and "reward" not in chosen else chosen
+    available = [
+        name
+        for name, metric in METRICS.items()
+        if (any if metric.is_partial else all)(metric.value in line for line in (*old, *new))
+    ]
     kind, graded = read_kind(new)
+    if chosen := [name for name in names if name in available]:
+        main = "exact_match" if kind is Calls else "reward"
+        return [main, *chosen] if main in available and main not in chosen else chosen
     defaults = kind.select_default_metrics(graded)
     if "exact_match" in available:
         return [name for name in ("reward", *defaults, "finished") if name in available]
@@ -401,18 +417,23 @@ def _have_same(old: Sequence[RowResult], new: Sequence[RowResult], *keys: str) -
     return all(before.get(key) == after.get(key) for before, after in zip(old, new, strict=True) for key in keys)
 
 
-def _add_verdicts(results: Sequence[TaskResult], *, untested: Collection[str]) -> list[TaskResult]:
+def _add_verdicts(results: Sequence[TaskResult], requested: Collection[str]) -> list[TaskResult]:
     """Adds the verdicts. With many tasks and metrics, some differences would be significant by chance, so all p-values
     are corrected together."""
-    tested = METRICS.keys() - untested
+    metrics = METRICS.keys() - set(_TRADED_METRICS).difference(requested)
+    compared = [result for result in results if result.difference and result.metric in metrics]
+    too_small = _list_small_parts(compared, requested)
+    tested = {(result.task, result.metric) for result in compared} - too_small
     p_values: dict[tuple[str, str], float] = {}
     for result in sorted(results, key=lambda result: result.metric != "loss"):
-        if result.difference and result.metric in tested:
+        if result.difference and (result.task, result.metric) in tested:
             p_values.setdefault(name_test(result), result.difference.p_value)
     corrected = dict(zip(p_values, correct_p_values(list(p_values.values())), strict=True))
     judged = []
     for result in results:
-        if result.difference and result.metric in tested:
+        if (result.task, result.metric) in too_small:
+            result = replace(result, remarks=[*result.remarks, _TOO_SMALL])
+        elif result.difference and (result.task, result.metric) in tested:
             p_value = corrected[name_test(result)]
             is_better = (result.difference.value > 0) == METRICS[result.metric].higher_is_better
             verdict = decide_verdict(p_value, is_better=is_better, num_groups=result.groups, num_tests=len(corrected))
@@ -425,6 +446,23 @@ def _add_verdicts(results: Sequence[TaskResult], *, untested: Collection[str]) -
             result = replace(result, verdict="" if is_only_form else verdict, difference=difference)
         judged.append(result)
     return judged
+
+
+def _list_small_parts(results: Sequence[TaskResult], requested: Collection[str]) -> set[tuple[str, str]]:
+    """Returns the tasks and metrics that cover a few of a dataset's turns. They would keep it from any verdict."""
+    large = {result.task for result in results if result.groups >= MIN_ROWS}
+    return {
+        (result.task, result.metric)
+        for result in results
+        if result.groups < MIN_ROWS
+        and not large.isdisjoint((result.task, name_dataset(result.task) + TOOL_TURNS))
+        and (result.task.endswith(AFTER_RESULTS) or not (covers_task(result) or result.metric in requested))
+    }
+
+
+def covers_task(result: TaskResult) -> bool:
+    """Returns whether a result is on all of its task's compared rows."""
+    return result.metric in METRICS and not METRICS[result.metric].is_partial
 
 
 def name_test(result: TaskResult) -> tuple[str, str]:

@@ -15,6 +15,7 @@ from typing import Literal, get_args
 
 import numpy as np
 
+from raylm.config.evaluation import CALL_METRICS
 from raylm.errors import ConfigError, join_names
 from raylm.evaluation.comparison.item_scores import ItemScore, compute_item_score
 from raylm.evaluation.kinds.detection import find_most_common_answer
@@ -26,7 +27,8 @@ SIGNIFICANCE = 0.05
 """A difference with a p-value below this counts as better or worse. Anything else is within noise."""
 MIN_ROWS = 10
 """Minimum number of independent rows for a verdict."""
-_Accuracy = Literal["correct", "exact_match", "parses", "finished", "wins"]
+_Fault = Literal["missed_call", "unwanted_call", "invalid_call"]
+_Accuracy = Literal["correct", "exact_match", "parses", "right_tool", "finished", "wins", _Fault]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -38,14 +40,18 @@ class Metric:
         size: Key of the denominator. Without it, the metric is the mean of the rows.
         item_score: What to compute from `item_counts`.
         exp: Whether the metric is the exponential of the ratio.
+        is_partial: Whether it only covers the rows whose reference allows it.
         low: The smallest possible value.
         high: The largest possible value.
     """
 
-    value: Literal[_Accuracy, "chrf", "bleu", "rouge_l", "nats", "reward", "item_counts", "right_fields"]
-    size: Literal["tokens", "bytes", "fields"] | None = None
+    value: Literal[
+        _Accuracy, "chrf", "bleu", "rouge_l", "nats", "reward", "item_counts", "right_fields", "right_arguments"
+    ]
+    size: Literal["tokens", "bytes", "fields", "arguments"] | None = None
     item_score: ItemScore | None = None
     exp: bool = False
+    is_partial: bool = False
     low: float = 0.0
     high: float = math.inf
 
@@ -61,8 +67,8 @@ class Metric:
 
     @property
     def higher_is_better(self) -> bool:
-        """Whether a higher value is better, unlike for a loss."""
-        return self.value != "nats"
+        """Whether a higher value is better, unlike for a loss or a share of faults."""
+        return self.value not in ("nats", *get_args(_Fault))
 
 
 METRICS = {
@@ -78,6 +84,11 @@ METRICS = {
     "f1": Metric(value="item_counts", item_score="f1", high=1.0),
     "parses": Metric(value="parses"),
     "field_accuracy": Metric(value="right_fields", size="fields", high=1.0),
+    "right_tool": Metric(value="right_tool"),
+    "argument_accuracy": Metric(value="right_arguments", size="arguments", is_partial=True, high=1.0),
+    "missed_calls": Metric(value="missed_call", is_partial=True),
+    "unwanted_calls": Metric(value="unwanted_call", is_partial=True),
+    "invalid_calls": Metric(value="invalid_call"),
     "chrf": Metric(value="chrf", high=100.0),
     "bleu": Metric(value="bleu", high=100.0),
     "rouge_l": Metric(value="rouge_l", high=100.0),
@@ -118,6 +129,8 @@ def check_metrics(requested: Sequence[str], available: Collection[str]) -> None:
             remedy = f"Use one of: {join_names(sorted(available))}."
             if name == "accuracy" and "reward" not in available:
                 remedy = "For the share of correct answers to your data, set metrics=exact_match."
+            elif name in CALL_METRICS:
+                remedy = "It needs rows that offer tools, with turns that it applies to. Remove it."
             elif name in _NEEDS and "chrf" in available:
                 remedy = f"It needs references that are {_NEEDS[name]}. {remedy}"
             raise ConfigError("metrics", f"none of these tasks or datasets has {name}.", remedy)

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from raylm.errors import join_names
 from raylm.evaluation.comparison.report import TaskResult, Unused, explain_verdicts
 from raylm.evaluation.comparison.statistics import METRICS, Estimate
-from raylm.evaluation.results import name_dataset
+from raylm.evaluation.results import AFTER_RESULTS, name_dataset
 from raylm.utils.formatting import align_columns, format_count
 
 _TESTED_VERDICTS = ("better", "worse", "within noise")
@@ -67,5 +67,10 @@ def format_notes(results: Sequence[TaskResult], unused: Unused) -> list[str]:
         lines += [f"{task}, {model}: {rows}" for model, groups in models.items() for rows in groups]
     for task, count in {result.task: result.trained for result in results if result.trained}.items():
         lines.append(f"{task}: left out {format_count(count, 'row')} that one of the models was trained on")
-    remarks = (f"{name_dataset(result.task)}: {remark}" for result in results for remark in result.remarks)
+    remarks = (f"{_name_subject(result.task)}: {remark}" for result in results for remark in result.remarks)
     return [*lines, *dict.fromkeys(remarks), *explain_verdicts(results)]
+
+
+def _name_subject(task: str) -> str:
+    """A dataset's tasks share their remarks, except for the one that has other turns."""
+    return task if task.endswith(AFTER_RESULTS) else name_dataset(task)

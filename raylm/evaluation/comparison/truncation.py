@@ -61,6 +61,8 @@ def settle_unknown(
 ) -> tuple[list[RowResult], list[RowResult]]:
     """Returns two models' results if every unknown row went the first one's way, apart from the `tied` ones."""
     low, high = _find_range(metric, [*favored, *other])
+    if not metric.higher_is_better:
+        low, high = high, low
     best = [line.copy() for line in favored]
     worst = [line.copy() for line in other]
     for row in list_unknown(metric, favored, other):

@@ -127,7 +127,7 @@ def _list_grades(line: RowResult, other: RowResult, metrics: Collection[str]) ->
 
 def _get_score(line: RowResult) -> float:
     """Returns how good a row's result is. Higher is better."""
-    scores = (line.get("reward"), line.get("chrf"), line.get("correct"), line.get("wins"))
+    scores = (line.get("reward"), line.get("chrf"), line.get("exact_match"), line.get("correct"), line.get("wins"))
     loss = line.get("nats", 0.0) / (line.get("tokens") or 1)
     return next((float(score) for score in scores if score is not None), -loss)
 

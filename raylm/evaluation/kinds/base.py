@@ -1,5 +1,6 @@
 """What all kinds of references have in common."""
 
+from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from typing import ClassVar
@@ -18,7 +19,7 @@ ITEM_METRICS = ("precision", "recall", "f1")
 _MAX_NAME_CHARS = 64
 
 
-class Kind:
+class Kind(ABC):
     """A kind of reference. An instance grades one task's answers, and the class reads graded rows."""
 
     name: ClassVar[KindName]
@@ -27,16 +28,16 @@ class Kind:
     own_metrics: ClassVar[tuple[str, ...]] = ()
     """The metrics that only this kind of reference allows."""
 
-    def __init__(self, references: Iterable[str]) -> None:
+    def __init__(self, references: Iterable[str]) -> None:  # noqa: B027 (most kinds need nothing)
         """Prepares to grade answers against any of these references."""
 
     def extract(self, answer: str) -> str:
         """Returns the part of a model's text that's its answer."""
         return answer
 
+    @abstractmethod
     def recognizes(self, answer: str) -> bool:
         """Returns whether an answer has this kind's form. A reward or a judge may be looking for another."""
-        raise NotImplementedError
 
     def matches(self, reference: str, answer: str) -> bool:
         """Returns whether an answer counts as equal to its reference."""
@@ -61,9 +62,14 @@ class Kind:
         return shorten_name(common), sum(is_same_answer(text, common) for _, text in references) / len(lines)
 
     @classmethod
+    def select_independent(cls, lines: Sequence[RowResult]) -> Sequence[RowResult]:
+        """Returns the rows to test for guessing: one from each group."""
+        return list({line.get("group", line["id"]): line for line in lines}.values())
+
+    @classmethod
+    @abstractmethod
     def may_be_guessing(cls, lines: Sequence[RowResult]) -> bool:
-        """Returns whether a model's answers don't depend on the question. `lines` has one row from each group."""
-        raise NotImplementedError
+        """Returns whether a model's answers don't depend on the question, given `select_independent`'s rows."""
 
     @classmethod
     def build_breakdown(cls, models: ModelLines) -> Breakdown | None:

@@ -5,6 +5,7 @@ from collections.abc import Sequence
 
 from raylm.evaluation.kinds.answers import identify_value, normalize_answer
 from raylm.evaluation.kinds.base import Kind, ModelLines, is_same_answer
+from raylm.evaluation.kinds.calls import Calls
 from raylm.evaluation.kinds.labels import Labels
 from raylm.evaluation.kinds.lists import Lists
 from raylm.evaluation.kinds.objects import Objects
@@ -12,7 +13,7 @@ from raylm.evaluation.kinds.text import Text
 from raylm.evaluation.results import RowResult
 from raylm.reports.answers import Breakdown
 
-_KINDS = {kind.name: kind for kind in (Labels, Objects, Lists, Text)}
+_KINDS: dict[str, type[Kind]] = {kind.name: kind for kind in (Labels, Objects, Lists, Calls, Text)}
 _MIN_SAMPLES = 5
 
 
@@ -50,8 +51,7 @@ def may_be_guessing(lines: Sequence[RowResult]) -> bool:
     if any("common_reference" in line for line in lines):
         return _has_constant_samples([line for line in lines if "answer" in line])
     kind, graded = read_kind(lines)
-    independent = list({line.get("group", line["id"]): line for line in graded}.values())
-    return bool(independent) and kind.may_be_guessing(independent)
+    return bool(graded) and kind.may_be_guessing(kind.select_independent(graded))
 
 
 def build_breakdown(models: ModelLines) -> Breakdown | None:

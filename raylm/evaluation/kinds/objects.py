@@ -72,6 +72,18 @@ class Objects(Structures):
         return Breakdown("field", parts, bare, never_expected)
 
 
+def flatten_fields(values: Mapping[str, object], parents: tuple[str, ...] = ()) -> _Fields:
+    """Returns an object's values by their path, which starts with `parents`."""
+    fields: _Fields = {}
+    for key, value in values.items():
+        path = (*parents, as_utf8(key))
+        if isinstance(value, dict) and value and len(path) < _MAX_DEPTH:
+            fields |= flatten_fields(value, path)
+        else:
+            fields[".".join(path)] = value
+    return fields
+
+
 def _parse_object(text: str) -> _Fields | None:
     match normalize_answer(text):
         case (dict() as value) | [dict() as value]:
@@ -87,18 +99,7 @@ def _is_bare_json(line: RowResult) -> bool:
 def _read_fields(text: str | int | None) -> _Fields | None:
     """Returns an object's values by path, or None for other text. A list is one value."""
     value = _parse_object(str(text))
-    return None if value is None else _flatten(value)
-
-
-def _flatten(values: Mapping[str, object], parents: tuple[str, ...] = ()) -> _Fields:
-    fields: _Fields = {}
-    for key, value in values.items():
-        path = (*parents, as_utf8(key))
-        if isinstance(value, dict) and value and len(path) < _MAX_DEPTH:
-            fields |= _flatten(value, path)
-        else:
-            fields[".".join(path)] = value
-    return fields
+    return None if value is None else flatten_fields(value)
 
 
 def _list_outcomes(

@@ -1,5 +1,6 @@
 """What JSON objects and lists have in common."""
 
+from abc import abstractmethod
 from collections import Counter
 from collections.abc import Sequence
 
@@ -13,9 +14,9 @@ class Structures(Kind):
     """JSON, which may stand in a code fence. Precision, recall and F1 count the items of all rows, with repeats."""
 
     @staticmethod
+    @abstractmethod
     def read_items(text: str) -> Counter[str]:
         """Returns the items of a reference or an answer. Text of another kind has none."""
-        raise NotImplementedError
 
     def extract(self, answer: str) -> str:
         """See `Kind.extract`. Chat models often announce their JSON."""

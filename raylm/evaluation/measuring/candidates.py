@@ -10,12 +10,16 @@ from dataclasses import dataclass, replace
 from raylm.config.evaluation import OPEN_ANSWER_METRICS, WHOLE_ANSWER, EvaluateConfig, TaskConfig
 from raylm.config.inference import InferenceConfig, SamplingConfig
 from raylm.config.rollout import AUTO_MAX_TOKENS
+from raylm.data.problems import RowProblem
 from raylm.data.schema import IMAGE_MARK, Message
-from raylm.data.templates.resolve import AUTO, PLAIN_PRESET, find_end_tokens
+from raylm.data.templates.assistant_spans import PROBE_TOOL
+from raylm.data.templates.resolve import AUTO, PLAIN_PRESET, find_end_tokens, load_chat_template
 from raylm.engines.tool_parsers import find_tokenizer_folder, lacks_chat_template
 from raylm.engines.vllm_engine import load_engine_tokenizer
 from raylm.errors import ConfigError, EngineStartError, ModelError, RaylmError
+from raylm.evaluation.kinds.calls import Calls
 from raylm.evaluation.kinds.structures import Structures
+from raylm.evaluation.kinds.text import Text
 from raylm.evaluation.measuring.generative import build_requests
 from raylm.evaluation.measuring.server_scorer import ServedModel, ServerScorer, locate_served_model
 from raylm.evaluation.measuring.stopping import add_stop_strings
@@ -93,12 +97,23 @@ def inspect_model(config: EvaluateConfig, plan: EnginePlan, *, is_scored: bool) 
             name = f"parent-of-{parts[-2]}"
         files = locate_tokenizer_files(plan.config)
         return Candidate(name, plan, find_tokenizer_folder(files, plan.config.engine_arguments))
-    key_setting = "api_key_env" if plan.config.model == config.model else "against_api_key_env"
+    key_setting = _name_key_setting(config, plan)
     client = ApiClient(plan.config, key_setting=key_setting)
     served = locate_served_model(config, client) if is_scored else None
     folder = find_tokenizer_folder(served.tokenizer_folder, {}) if served else None
     name = client.model.rpartition("/")[2]
     return Candidate(name, plan, folder, key_setting, client.is_vllm, served)
+
+
+def can_compute_loss(config: EvaluateConfig, plans: Sequence[EnginePlan]) -> bool:
+    """Returns False if the loss is only the default, and a server isn't vLLM, so that it has no log-probabilities."""
+    if config.metrics or not config.scores_rows:
+        return True
+    for plan in plans:
+        if plan.config.is_server and not ApiClient(plan.config, key_setting=_name_key_setting(config, plan)).is_vllm:
+            logger.info("scoring only answers, because a loss needs a local model or a vLLM server")
+            return False
+    return True
 
 
 def share_prompts(
@@ -177,9 +192,14 @@ def check_image_support(candidate: Candidate, jobs: Sequence[Job], sampling: Sam
         raise ModelError(candidate.name, problem, "Use a vision-language model with its own chat template.")
 
 
+def _name_key_setting(config: EvaluateConfig, plan: EnginePlan) -> str:
+    return "api_key_env" if plan.config.model == config.model else "against_api_key_env"
+
+
 def _count_needed_tokens(config: EvaluateConfig, job: Job, task: TaskConfig) -> int:
     """Returns the default limit. An answer that has to equal its reference is decided once it's longer than that."""
-    has_other_metrics = job.source_rows and (config.judge or set(OPEN_ANSWER_METRICS) & set(config.metrics))
+    is_open = job.kind is Calls or (job.kind is Text and not config.metrics)  # a call may come after any text
+    has_other_metrics = job.source_rows and (is_open or config.judge or set(OPEN_ANSWER_METRICS) & set(config.metrics))
     if has_other_metrics or task.rewards or task.pattern != WHOLE_ANSWER or job.rows[0].is_correct:
         return AUTO_MAX_TOKENS
     longest = job.count_longest_reference()  # a token has at least one byte
@@ -237,8 +257,8 @@ def _share_prompt(
 
 def _choose_old_template(config: EvaluateConfig, own: str, old: Candidate, new: Candidate, jobs: Sequence[Job]) -> str:
     """The old model keeps its own template, since it would look worse than it is in another. It gets the new one's if
-    it has none, if training replaced it for its end token, or if it would otherwise miss the prompt around text pairs
-    and wasn't trained without it."""
+    it has none, if training replaced it for its end token, if it drops the rows' tools, or if it would otherwise miss
+    the prompt around text pairs and wasn't trained without it."""
     folder = old.tokenizer_folder
     if not folder:
         return own
@@ -246,6 +266,10 @@ def _choose_old_template(config: EvaluateConfig, own: str, old: Candidate, new: 
         own = config.template
     elif own == AUTO and new.plan.record.template_setting == PLAIN_PRESET and _is_base_with_template(old, folder):
         own = PLAIN_PRESET
+    elif own == AUTO and any(job.offers_tools for job in jobs) and _drops_tools(old, folder):
+        own = (new.plan.record.template_setting or AUTO) if config.template == AUTO else config.template
+        if own != AUTO:
+            logger.info("%s gets template=%s too, because its own drops tools", old.name, own)
     if not new.plan.record.wraps_text2text:
         return own
     unprompted = list_bare_datasets(config, jobs, own, folder)
@@ -256,6 +280,18 @@ def _choose_old_template(config: EvaluateConfig, own: str, old: Candidate, new: 
         problem = f"{old.name} gets text2text rows without the prompt of {new.name}, which can skew the comparison."
         logger.warning("%s To use it for both, set template to the run's data.template.", problem)
     return own
+
+
+def _drops_tools(old: Candidate, folder: str) -> bool:
+    """Returns whether a local model's own chat template doesn't show it the offered tools."""
+    if old.plan.model is None:
+        return False
+    template = load_chat_template(AUTO, load_engine_tokenizer(folder, old.plan.config.engine_arguments), old.name)
+    try:
+        prompt = template.render_prompt({"messages": [{"role": "user", "content": "Hi"}], "tools": [PROBE_TOOL]})
+    except RowProblem:
+        return True
+    return PROBE_TOOL["function"]["description"] not in prompt
 
 
 def _is_base_with_template(old: Candidate, folder: str) -> bool:

@@ -19,12 +19,14 @@ from raylm.config.inference import InferenceConfig
 from raylm.config.names import map_marked
 from raylm.config.rollout import RolloutConfig, name_reward_sources
 from raylm.data.formats.reasoning import ReasoningMarkers, split_reasoning
+from raylm.data.formats.tool_calls import find_misfit
 from raylm.data.templates.resolve import PLAIN, find_reasoning_markers
 from raylm.engines.vllm_engine import load_engine_tokenizer
 from raylm.errors import ConfigError, DataError
 from raylm.evaluation.comparison.truncation import FAILED_REWARD, TRUNCATED, is_unfinished
 from raylm.evaluation.kinds.answers import may_become, normalize_answer
 from raylm.evaluation.kinds.base import Kind, is_cut_off
+from raylm.evaluation.kinds.calls import Calls, describe_turn, has_wrong_call
 from raylm.evaluation.kinds.text import TEXT_METRICS, compute_chrf
 from raylm.evaluation.measuring.early_ends import was_ended_early
 from raylm.evaluation.measuring.stopping import cut_at_stop_string, may_restate
@@ -42,6 +44,9 @@ if TYPE_CHECKING:
 _NO_ANSWER = "without an answer"
 _TOO_LONG = "too long to be right"
 _STOPPED = "ended by a stop string"
+_BROKEN_CALL = "with a call that doesn't parse"
+_MISFITS = {"unknown tool": "with a call to an unknown tool", "schema": "with a call that doesn't fit its schema"}
+_CALL_SCORES = ("exact_match", "right_tool", "right_arguments", "missed_call", "unwanted_call", "invalid_call")
 
 
 def build_requests(config: EvaluateConfig, model: InferenceConfig, job: Job) -> dict[int, Request]:
@@ -93,6 +98,8 @@ def grade_job(
     for question, completion in answered:
         if job.is_judged:
             line = _prepare_for_judge(question, completion)
+        elif isinstance(kind, Calls):
+            line = _grade_calls(kind, question, completion)
         elif job.compares_answers:
             line = grade_answer(task, question, completion, config.metrics, may_think=may_think)
             if "finished" in config.metrics:  # otherwise, the engine may have stopped it, or its limit may be short
@@ -103,7 +110,7 @@ def grade_job(
             line = _grade_reward(task, question, completion, scores[question.id])
         else:
             line = grade_completion(task, question, completion, may_think=may_think)
-        if kind and is_counted(line):
+        if kind and is_counted(line) and "kind" not in line:
             if line["answer"] and not (job.is_judged or task.rewards):
                 line["answer"] = kind.extract(str(line["answer"]))
             answer = kind.extract(completion.parsed.answer) if task.rewards else str(line["answer"] or "")
@@ -197,6 +204,23 @@ def grade_answer(
     return line
 
 
+def _grade_calls(kind: Calls, question: Question, completion: Completion) -> RowResult:
+    """Returns a turn's result. If it was cut off, it could still make any call."""
+    turn = completion.parsed.calls
+    assert turn is not None, "the model's parser was checked"
+    expected = question.choices[0]
+    answer = describe_turn(turn, completion.parsed.answer)
+    misfits = (find_misfit(call, question.options["tools"]) for call in turn.tool_calls)
+    notes = [_BROKEN_CALL] if turn.is_broken else sorted({_MISFITS[misfit.kind] for misfit in misfits if misfit})
+    line: RowResult = {"id": question.id, "question": question.text, "expected": expected, "answer": answer}
+    line |= kind.grade(expected, answer) | {"invalid_call": bool(notes), "notes": notes, "unknown": []}
+    if is_unfinished(completion):
+        decided = {"exact_match"} if has_wrong_call(expected, answer) else set()
+        line["unknown"] = [key for key in _CALL_SCORES if key in line and key not in decided]
+        line["best_scores"] = {"right_arguments": line.get("arguments", 0)}
+    return line
+
+
 def _add_reward(compared: RowResult, rewarded: RowResult) -> RowResult:
     """Returns a row with both results. If the reward has no opinion, the row isn't counted."""
     if not is_counted(rewarded):
@@ -243,6 +267,7 @@ def _prepare_for_judge(question: Question, completion: Completion) -> RowResult:
             f"{message['role']}: {split_reasoning(content).answer if message['role'] == 'assistant' else content}"
         )
     reference = json.loads(question.row)["columns"].get("reference") or split_reasoning(question.choices[0]).answer
+    reference = reference or question.final_calls
     return {
         "id": question.id,
         "question": "\n\n".join(turns),
@@ -262,7 +287,7 @@ def _score_with_rewards(
     groups = {}
     for question, completion in answered:
         ids = None if config.has_server else [list(completion.token_ids or ())]  # both models get the same arguments
-        groups[question.id] = RolloutGroup(question.row, [completion.parsed.text], ids)
+        groups[question.id] = RolloutGroup(question.row, [completion.parsed.text], ids, calls=[completion.parsed.calls])
     markers = _load_reasoning_markers(model)
     require_ray()
     rollout = map_marked(RolloutConfig(rewards=task.rewards).inherit_nodes(config), Mark.PATH, make_path_absolute)
@@ -294,7 +319,7 @@ def _grade_reward(task: TaskConfig, question: Question, completion: Completion, 
     line: RowResult = {
         "id": question.id,
         "question": prompt if isinstance(prompt, str) else format_content(prompt[-1]),
-        "expected": question.choices[0],
+        "expected": question.choices[0] or question.final_calls,
         "answer": completion.parsed.text,
     }
     if score.status != Status.SCORED:

@@ -10,8 +10,8 @@ from dataclasses import dataclass, replace
 
 from raylm.config.evaluation import EvaluateConfig
 from raylm.data.duplicates.search import DuplicateExample, NearDuplicates
-from raylm.evaluation.comparison.report import TaskResult, summarize_results
-from raylm.evaluation.comparison.statistics import METRICS, MIN_ROWS
+from raylm.evaluation.comparison.report import TaskResult, covers_task, summarize_results
+from raylm.evaluation.comparison.statistics import MIN_ROWS
 from raylm.evaluation.overlap.training_rows import convert_questions, convert_rows, search_training_rows
 from raylm.evaluation.questions.jobs import Job
 from raylm.evaluation.results import Results, is_counted, name_dataset
@@ -23,6 +23,10 @@ from raylm.stored.reader import Stored
 DUPLICATES_FILE = "near-duplicates.json"
 WITHOUT_DUPLICATES = " without near duplicates"
 _TOO_FEW = "too few rows remain for a result without near duplicates"
+_CORRECTED = (
+    "a model was trained on mistakes from this file, so the other rows favor the model that made them. "
+    "Evaluate on other data"
+)
 
 DuplicatesByTask = dict[str, dict[str, NearDuplicates]]
 
@@ -124,14 +128,28 @@ def collect_trained_ids(rows: DuplicatesByTask) -> dict[str, set[int]]:
     return {task: {row for found in models.values() for row in found.exact_ids} for task, models in rows.items()}
 
 
+def withhold_verdicts(rows: DuplicatesByTask, results: Sequence[TaskResult]) -> list[TaskResult]:
+    """Returns the results, with `cannot tell` for the datasets whose mistakes either model was trained on."""
+    corrected = {
+        name_dataset(task) for task, models in rows.items() for found in models.values() if found.has_corrections
+    }
+    return [
+        replace(result, verdict="cannot tell", problem=_CORRECTED, max_drop=None, is_not_worse=False)
+        if result.difference and name_dataset(result.task) in corrected
+        else result
+        for result in results
+    ]
+
+
 def summarize_without_duplicates(
     rows: DuplicatesByTask, models: Mapping[str, Results], results: Sequence[TaskResult], metrics: Sequence[str]
 ) -> DuplicateReport:
     """Returns a report of the near duplicates, with the affected `results` recomputed without them."""
+    num_compared = {result.task: result.rows for result in results if covers_task(result)}
     too_few = {}
     reduced_tasks = set()
     remaining: dict[str, Results] = {model: {} for model in models}
-    for task, num_rows in {result.task: result.rows for result in results if result.metric in METRICS}.items():
+    for task, num_rows in num_compared.items():
         scored = [{line["id"] for line in lines[task] if is_counted(line)} for lines in models.values()]
         common = set.intersection(*scored)
         kept = common.difference(*(found.ids + found.exact_ids for found in rows.get(task, {}).values()))
@@ -142,7 +160,7 @@ def summarize_without_duplicates(
             reduced_tasks.add(task)
         for model, lines in models.items():  # all tasks, because p-values are corrected for their number
             remaining[model] = {**remaining[model], task: [line for line in lines[task] if line["id"] in kept]}
-    reduced = summarize_results(remaining, metrics) if reduced_tasks else []
+    reduced = withhold_verdicts(rows, summarize_results(remaining, metrics)) if reduced_tasks else []
     return DuplicateReport(rows, [result for result in reduced if result.task in reduced_tasks], too_few)
 
 

@@ -6,13 +6,13 @@ run's kept rows (runs/kept_rows.py), or else from the data files, which must be 
 
 import logging
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from raylm.config.evaluation import PeriodicEvaluationConfig
 from raylm.data.dataset import Use, open_dataset
 from raylm.data.detection.resolve import SourceFile
 from raylm.data.duplicates.search import DuplicateSearch, NearDuplicates, open_texts
-from raylm.data.duplicates.texts import ComparedRow, RowText, join_user_messages, read_compared_row
+from raylm.data.duplicates.texts import ComparedRow, RowText, join_user_messages, name_corrected_row, read_compared_row
 from raylm.data.tokenization.source import TokenizerSource
 from raylm.data.tokenization.table import make_row_keys
 from raylm.errors import DataError, RaylmError, RunDirError, first_line
@@ -27,6 +27,8 @@ from raylm.runs.untrusted import check_locations
 
 logger = logging.getLogger(__name__)
 
+_NAMES = "/names"
+
 
 @dataclass(frozen=True, slots=True)
 class EvaluatedRows:
@@ -34,10 +36,12 @@ class EvaluatedRows:
 
     Attributes:
         has_template: Whether the rows are the questions of a declared task.
+        names: For each row of a dataset, one that a training row equals if it corrects a mistake on that row.
     """
 
     rows: list[ComparedRow]
     has_template: bool = False
+    names: Sequence[ComparedRow] = ()
 
 
 def read_task_rows(config: PeriodicEvaluationConfig) -> dict[str, list[ComparedRow] | RaylmError]:
@@ -70,8 +74,13 @@ def convert_questions(questions: Sequence[Question]) -> EvaluatedRows:
 
 def convert_rows(rows: Sequence[SourceRow], files: Sequence[SourceFile], role_map: Mapping[str, str]) -> EvaluatedRows:
     """Converts the rows read from `files` for comparison with training data, skipping malformed rows."""
-    converted = (read_compared_row(row.number, row.raw, files[row.file], role_map) for row in rows)
-    return EvaluatedRows([row for row in converted if row])
+    converted = []
+    names = []
+    for row in rows:
+        if compared := read_compared_row(row.number, row.raw, files[row.file], role_map):
+            converted.append(compared)
+            names.append(replace(compared, text=RowText(name_corrected_row(row.raw, compared.text))))
+    return EvaluatedRows(converted, names=names)
 
 
 def search_training_rows(
@@ -116,7 +125,9 @@ def _search_run(run: RunDir, tasks: Mapping[str, EvaluatedRows], address: str | 
             held_out = open_dataset(sources, Use.TASK, "the run's held-out rows").files
             texts.exclude(convert_rows(read_source_rows(held_out, None), held_out, config.data.role_map).rows)
         search = DuplicateSearch(texts, [task.rows for task in tasks.values() if task.has_template])
-        return search.find({name: task.rows for name, task in tasks.items()})
+        names = {name + _NAMES: task.names for name, task in tasks.items()}
+        found = search.find({name: task.rows for name, task in tasks.items()} | names)
+        return {name: replace(found[name], has_corrections=bool(found[name + _NAMES].exact_ids)) for name in tasks}
 
 
 def _list_complete_stages(run: RunDir) -> list[Stage]:

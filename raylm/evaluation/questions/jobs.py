@@ -7,7 +7,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from raylm.config.data import DataConfig, EvalSourceConfig
-from raylm.config.evaluation import OPEN_ANSWER_METRICS, EvaluateConfig, TaskConfig
+from raylm.config.evaluation import CALL_METRICS, OPEN_ANSWER_METRICS, EvaluateConfig, TaskConfig
 from raylm.config.objective import LABELED, PAIRS, PROMPTS, SUPERVISED
 from raylm.config.rollout import RewardSources, RolloutConfig
 from raylm.data.dataset import FileDataset, Use, open_dataset
@@ -27,6 +27,7 @@ from raylm.errors import ConfigError, DataError
 from raylm.evaluation.comparison.gate import check_margins
 from raylm.evaluation.comparison.statistics import METRICS, check_metrics
 from raylm.evaluation.kinds.base import Kind
+from raylm.evaluation.kinds.calls import Calls
 from raylm.evaluation.kinds.detection import detect_kind
 from raylm.evaluation.kinds.labels import Labels
 from raylm.evaluation.kinds.text import Text
@@ -43,7 +44,8 @@ from raylm.evaluation.questions.tasks import (
     read_source_rows,
     spread_rows,
 )
-from raylm.evaluation.results import ANSWERED, JUDGED, RowResult
+from raylm.evaluation.questions.turns import follows_result, split_turns
+from raylm.evaluation.results import AFTER_RESULTS, ANSWERED, JUDGED, TOOL_TURNS, RowResult
 from raylm.models.tokenizer import load_tokenizer
 from raylm.runs.resolve import resolve_models
 from raylm.storage.absolute_paths import make_path_absolute
@@ -69,6 +71,7 @@ class Job:
         kind: What its references are.
         compares_answers: Whether a dataset's answers are compared with their references.
         has_short_answers: Whether only answers that equal their reference count, and `max_tokens` was set to fit them.
+        offers_tools: Whether any of its dataset's rows does.
     """
 
     name: str
@@ -82,6 +85,7 @@ class Job:
     kind: type[Kind] = Text
     compares_answers: bool = False
     has_short_answers: bool = False
+    offers_tools: bool = False
 
     @property
     def ids(self) -> list[int]:
@@ -109,6 +113,8 @@ class Job:
         """The metrics that its results will have."""
         if self.is_judged:
             return ["win_rate"]
+        if self.kind is Calls:
+            return Calls.default_metrics
         compared = ["exact_match", *self.kind.own_metrics, *OPEN_ANSWER_METRICS] if self.compares_answers else []
         if self.task and self.task.rewards:
             return ["reward", *compared]
@@ -165,19 +171,24 @@ def read_task_jobs(config: EvaluateConfig) -> list[Job]:
     return jobs
 
 
-def read_dataset_jobs(config: EvaluateConfig, folder: str | None = None, model: str | None = None) -> list[Job]:
+def read_dataset_jobs(
+    config: EvaluateConfig, folder: str | None = None, model: str | None = None, *, has_loss: bool = True
+) -> list[Job]:
     """Reads all datasets.
 
     Args:
         folder: The model's tokenizer. Without it, it's assumed to have a chat template.
         model: Its weights, or an adapter's base. Without them, it's assumed to accept images.
+        has_loss: Whether the models can score text. If not, their answers are compared with references of any kind.
 
     Raises:
         RaylmError: For missing files and rows that do not fit.
     """
     jobs = []
     num_files = 0
-    has_only_prompts = bool(config.rewards) or not (config.scores_rows or config.scores_answers)
+    has_references = config.scores_rows or config.scores_answers or not set(CALL_METRICS).isdisjoint(config.metrics)
+    has_only_prompts = bool(config.rewards) or not has_references
+    wants_answers = bool(config.rewards or config.scores_answers or config.judge or config.mistakes) or not has_loss
     use = Use.PROMPTS if has_only_prompts else Use.EXAMPLES
     weights = TokenizerSource(model, model, config.revision) if model else None
     for source in config.data:
@@ -202,24 +213,76 @@ def read_dataset_jobs(config: EvaluateConfig, folder: str | None = None, model: 
         answer_config = config.replace({"template": PLAIN}) if is_plain else config
         # A few rows from many classes share no references, so the rest of the file helps to decide.
         sample = spread_rows(all_rows, config.max_rows and max(config.max_rows, _LABEL_SAMPLE_ROWS))
-        kind = Text if is_pair else _detect_kind(_read_questions(answer_config, files, sample))
-        if config.rewards or config.scores_answers or config.judge:
-            jobs += _list_generative_jobs(answer_config, source, files, source_rows, kind)
+        read_rows = list({row.number: row for row in (*sample, *source_rows)}.values())
+        questions = list(_read_questions(answer_config, files, read_rows))
+        with_tools = {question.id for question in questions if question.options["tools"]}
+        decided = _list_decided_rows(config, questions)
+        reply_rows = [row for row in source_rows if row.number not in decided]
+        kind = Text if is_pair else _detect_kind(question for question in questions if question.id not in decided)
+        own: list[Job] = []
+        if wants_answers and reply_rows:
+            own += _list_generative_jobs(answer_config, source, files, reply_rows, kind)
         elif kind is Labels or (kind is not Text and not config.metrics):  # a loss can't show that a model only guesses
-            asked = spread_rows(source_rows, _LABEL_SAMPLE_ROWS if config.metrics else None)
-            ids = {question.id for question in _read_questions(answer_config, files, asked) if question.reference}
+            asked = spread_rows(reply_rows, _LABEL_SAMPLE_ROWS if config.metrics else None)
+            ids = {question.id for question in questions if question.reference}
             if answerable := [row for row in asked if row.number in ids]:
-                jobs += _list_generative_jobs(answer_config, source, files, answerable, kind)
-        if not config.scores_rows:
+                own += _list_generative_jobs(answer_config, source, files, answerable, kind)
+        if wants_answers or not (is_pair and config.scores_rows):
+            tool_rows = [row for row in source_rows if row.number in with_tools]
+            own += _list_call_jobs(answer_config, source, files, tool_rows, len(all_rows))
+        jobs += [replace(job, offers_tools=bool(with_tools)) for job in own]
+        if not (config.scores_rows and has_loss):
             continue
         # The tokenizer of the rows knows the files of all datasets.
         rows = [replace(row, file=row.file + num_files, is_pair=is_pair) for row in source_rows]
         num_files += len(files)
-        job = Job(source.metric_name, files, rows, source_rows=source_rows)
-        has_answers = any(other.name == job.name + ANSWERED for other in jobs)
-        is_asked_for = has_answers and config.metrics and not (config.rewards or config.scores_answers or config.judge)
-        position = len(jobs) - 1 if is_asked_for else len(jobs)  # before the check for guessing, which wasn't
+        job = Job(source.metric_name, files, rows, source_rows=source_rows, offers_tools=bool(with_tools))
+        has_answers = any(other.compares_answers for other in own)
+        is_asked_for = config.metrics and not wants_answers
+        position = len(jobs) - len(own) if is_asked_for else len(jobs)  # before the check for guessing, which wasn't
         jobs.insert(position, job if has_answers else _add_samples(answer_config, job))
+    return jobs
+
+
+def _list_decided_rows(config: EvaluateConfig, questions: Sequence[Question]) -> set[int]:
+    """Returns the rows whose last turn only counts as a decision on tools, so that its wording isn't scored.
+
+    A reward or a judge gets every row, a text metric every reply, and any other metric the replies to a tool's result.
+    """
+    asked = [question for question in questions if question.options["tools"]]
+    makes_calls = any(message.get("tool_calls") for question in asked for message in question.conversation)
+    if config.rewards or config.judge or not makes_calls:
+        return set()
+    if not set(OPEN_ANSWER_METRICS).isdisjoint(config.metrics):
+        return {question.id for question in asked if question.final_calls}
+    return {each.id for each in asked if each.final_calls or not (config.scores_answers and follows_result(each))}
+
+
+def _list_call_jobs(
+    config: EvaluateConfig, source: EvalSourceConfig, files: Sequence[SourceFile], rows: Sequence[SourceRow], total: int
+) -> list[Job]:
+    """Returns a job for the turns after a user's message, and one for those after a tool's result.
+
+    Args:
+        total: The dataset's number of rows. A row's first turn in a job has its id, and each further one adds this.
+    """
+    task = TaskConfig(data=source, prompt=DATASET_PROMPT, chat=True)
+    groups = group_rows({row.number: _hash_scored_row(config, row, files[row.file])[1] for row in rows})
+    turns = [list(split_turns(question)) for question in build_dataset_questions(config, files, rows)]
+    jobs = []
+    for ending, is_after_result in ((TOOL_TURNS, False), (AFTER_RESULTS, True)):
+        questions = []
+        sources = []
+        marks: dict[int, RowResult] = {}
+        for row, row_turns in zip(rows, turns, strict=True):
+            for index, turn in enumerate(turn for turn in row_turns if follows_result(turn) == is_after_result):
+                number = row.number + index * total
+                questions.append(replace(turn, id=number))
+                sources.append(replace(row, number=number))
+                marks[number] = groups[row.number] | {"row": row.number}
+        if questions:
+            name = source.metric_name + ending
+            jobs.append(Job(name, files, questions, task, sources, groups=marks, kind=Calls, compares_answers=True))
     return jobs
 
 
@@ -260,7 +323,7 @@ def add_digests(config: EvaluateConfig, job: Job, folders: Sequence[str | None])
     Raises:
         DataError: They differ between the models.
     """
-    if job.task:
+    if job.task and not job.groups:
         job = replace(job, groups={question.id: {"group": question.group} for question in job.rows})
     if not job.source_rows:
         return replace(job, digests={question.id: question.digest for question in job.rows})
@@ -408,7 +471,8 @@ def _list_generative_jobs(
     if config.judge and not config.scores_answers:
         return jobs
     if not any(question.choices[0] for question in questions):
-        raise DataError(job.name, "has no answers to compare with.", "Add them, or remove metrics.")
+        remedy = "Add them, or remove metrics." if config.metrics else "Add them, or set rewards or a judge."
+        raise DataError(job.name, "has no answers to compare with.", remedy)
     if kind is Text:  # a reward function gets each row's own columns, so it needs them all
         questions, rows = join_references(questions, rows, keeps_rows=bool(config.rewards))
     name = job.name if config.rewards else job.name + ANSWERED

@@ -18,12 +18,15 @@ from raylm.config.load import load_config
 from raylm.data.detection.resolve import SourceFile
 from raylm.data.files.readers import READERS, RawRow, format_position, read_rows
 from raylm.data.formats.images import PLACEHOLDER, describe_image, inspect_image, locate_image
+from raylm.data.formats.parsed_row import ParsedRow
+from raylm.data.formats.preferences import mask_assistant_turns
 from raylm.data.formats.reasoning import split_reasoning
 from raylm.data.problems import RowProblem, as_row_problem, list_bad_rows
 from raylm.data.prompts import NO_REWARDS, PromptParser, PromptUse, format_answer, serialize_reward_arguments
 from raylm.data.row_json import UnusableText, load_json
 from raylm.data.schema import IMAGE_MARK, Message, starts_with_markup, strip_markup_ends
 from raylm.errors import ConfigError, DataError, first_line, join_names, suggest_name
+from raylm.evaluation.kinds.calls import describe_calls
 from raylm.inference.backends.protocol import add_system_prompt
 from raylm.storage.filesystem import format_path, get_suffix
 from raylm.storage.locations import parse_location
@@ -58,6 +61,7 @@ class Question:
         stop: The strings that end a generated answer.
         other_references: The other answers that its row lists, and those of other rows with this prompt if they're
             scored together.
+        conversation: All of the row's messages, including the answer, if it has any.
     """
 
     id: int
@@ -73,6 +77,7 @@ class Question:
     image_digests: tuple[str, ...] = ()
     stop: tuple[str, ...] = ()
     other_references: tuple[str, ...] = ()
+    conversation: tuple[Message, ...] = ()
 
     @property
     def images(self) -> list[str | None]:
@@ -93,6 +98,12 @@ class Question:
         return _clean_reference(self.choices[0])
 
     @property
+    def final_calls(self) -> str:
+        """The calls that its conversation ends with, as results show them. Empty if there are none."""
+        calls = self.conversation[-1].get("tool_calls") if self.conversation else None
+        return describe_calls(calls) if calls else ""
+
+    @property
     def group(self) -> str:
         """A hash of everything that the model sees, which is the same for each of a prompt's references."""
         prompts = sorted(map(compute_key, self.prompts))  # one for each choice, whose order may be shuffled
@@ -110,11 +121,11 @@ def build_messages(prompt: Prompt, system: str | None) -> list[Message]:
 
 
 def format_content(message: Message) -> str:
-    """Returns a message's text with the names of its images, which are often all that tells two questions apart."""
+    """Returns a message's text with its calls and the names of its images, which may tell two questions apart."""
     text = message["content"]
     for image in message.get("images", ()):
         text = text.replace(IMAGE_MARK, f"[image {describe_image(str(image))}] ", 1)
-    return text
+    return f"{text} {describe_calls(message['tool_calls'])}".lstrip() if message.get("tool_calls") else text
 
 
 def digest_images(messages: Sequence[Message], dataset: str) -> tuple[str, ...]:
@@ -325,6 +336,7 @@ def build_dataset_questions(
             file=file.path if image_digests else "",
             image_digests=image_digests,
             other_references=tuple(map(_clean_reference, parsed.other_answers)),
+            conversation=_list_messages(parsed, config.system),
         )
         questions.append(question)
     if positions := list(problems):
@@ -378,6 +390,15 @@ class _QuestionRenderer:
         prompts = tuple(self._prompt.render(row, choice=choice) for choice in choices)
         completions = tuple(self._completion.render(row, choice=choice) for choice in choices)
         return Question(index, prompts, completions, choices, int(self._answer(**row)))
+
+
+def _list_messages(row: ParsedRow, system: str | None) -> tuple[Message, ...]:
+    """Returns a conversation, or a pair's chosen side."""
+    if row.kind == "preference":
+        return tuple(add_system_prompt([*mask_assistant_turns(row.fields["prompt"]), *row.fields["chosen"]], system))
+    if row.kind in ("conversation", "image_text"):
+        return tuple(add_system_prompt(row.fields["messages"], system))
+    return ()
 
 
 def _clean_reference(text: str) -> str:

@@ -10,6 +10,7 @@ import pytest
 import raylm
 from raylm.cli import main
 from raylm.evaluation.comparison.report import summarize_results
+from raylm.evaluation.kinds.calls import Calls
 from tests.data.support import write_rows
 from tests.evaluation.support import CHATS
 
@@ -157,14 +158,32 @@ def test_all_tasks_and_metrics_are_corrected_together(tmp_path: Path) -> None:
 
 
 @pytest.mark.integration
-@pytest.mark.parametrize("num_prompts", [12, 40])
-def test_equal_models_rarely_get_a_verdict(num_prompts: int) -> None:
-    """Each model has its own luck on each prompt, and a prompt has 1 to about 40 references."""
+@pytest.mark.parametrize(
+    ("num_prompts", "has_calls"), [(12, False), (40, False), pytest.param(40, True, marks=pytest.mark.slow)]
+)
+def test_equal_models_rarely_get_a_verdict(num_prompts: int, has_calls: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each model has its own luck on each prompt, and a prompt has 1 to about 40 references or turns."""
+    monkeypatch.setattr("raylm.evaluation.comparison.report.may_be_guessing", lambda lines: False)  # it only withholds
+    weather, other_place, other_tool = (f'[{{"{name}": {{"place": "{place}"}}}}]' for name, place in ("wa", "wb", "xa"))
+    turns = [
+        [Calls(()).grade(expected, answer) | {"invalid_call": False} for answer in answers]
+        for expected, answers in (
+            (weather, ["no call: No.", other_tool, other_place, weather]),
+            ("no call: No.", [weather, weather, "no call: Sorry.", "no call: No."]),
+        )
+    ]
     rng = np.random.default_rng(0)
 
     def draw(groups: np.ndarray) -> Results:
         quality = rng.normal(size=(3, num_prompts))[:, groups] + 0.3 * rng.normal(size=(3, len(groups)))
         lines = [{"id": row, "group": str(group)} for row, group in enumerate(groups)]
+        if has_calls:
+            return {
+                task: [line | turns[line["id"] % 2][level] for line, level in zip(lines, levels, strict=True)]
+                for task, levels in zip(
+                    ("t-tool-turns", "t-after-results"), np.digitize(quality, [-1, -0.5, 0]), strict=False
+                )
+            }
         return {
             "t": [line | {"nats": 40 + 3 * value, "tokens": 20} for line, value in zip(lines, quality[0], strict=True)],
             "t-answers": [

@@ -13,7 +13,9 @@ from raylm.config.evaluation import EvaluateConfig
 from raylm.errors import ModelError
 from raylm.evaluation.measuring.candidates import locate_models
 from raylm.models.files.folder import read_json
+from tests.data.support import write_rows
 from tests.support import in_process
+from tests.support.settings import PLAIN_FULL
 from tests.support.stages import configure_dpo, configure_sft
 
 pytestmark = pytest.mark.integration
@@ -79,3 +81,25 @@ def test_a_run_is_compared_with_its_own_revision(runs: Path, tmp_path: Path, mon
     shutil.rmtree(tmp_path / "models--org--base")
     with pytest.raises(ModelError, match="hf download org/base"):  # rather than skip the comparison
         locate_models(EvaluateConfig(model=str(file.parent)))
+
+
+def test_a_base_whose_template_drops_tools_gets_the_runs(tiny_model_dir: Path, tmp_path: Path) -> None:
+    base = shutil.copytree(tiny_model_dir, tmp_path / "base")
+    (base / "config.json").write_text(json.dumps(read_json(base / "config.json") | {"max_position_embeddings": 1024}))
+    (base / "chat_template.jinja").write_text(
+        "{% for m in messages %}<|im_start|>{{ m.role }}\n{{ m.content }}<|im_end|>\n{% endfor %}"
+        "{% if add_generation_prompt %}<|im_start|>assistant\n{% endif %}"
+    )
+    call = {"type": "function", "function": {"name": "f", "arguments": {"x": 1}}}
+    replies = [{"role": "assistant", "tool_calls": [call]}, {"role": "assistant", "content": "No."}]
+    rows = [{"messages": [{"role": "user", "content": "Go"}, reply], "tools": [{"name": "f"}]} for reply in replies]
+    data = write_rows(tmp_path / "a.jsonl", rows)
+    settings = {"data": data, "max_tokens": 2, "output": tmp_path / "evals"}
+    with pytest.raises(ModelError, match="its tool calls can't be read"):
+        raylm.evaluate(base, **settings)
+    training = {**PLAIN_FULL, "model.path": str(base), "run.output": str(tmp_path / "mine"), "metrics.report_to": []}
+    in_process.train(training, [f"data={data}", "template=qwen2_5_1m", "max_steps=1", "global_batch_size=2"])
+    result = raylm.evaluate(tmp_path / "mine", **settings)
+    covered = {(one.task, one.rows, one.skipped) for one in result.results if one.metric in ("exact_match", "loss")}
+    assert covered == {("a-tool-turns", 2, 0), ("a", 2, 0)}
+    assert raylm.evaluate(tmp_path / "mine", **settings).results == result.results, "the cache keeps the calls"

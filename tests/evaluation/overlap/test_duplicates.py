@@ -25,6 +25,7 @@ from raylm.runs.run_dir import RunDir
 from tests.data.duplicates.support import Writer
 from tests.data.support import chat, open_train, write_rows
 from tests.evaluation.support import store_duplicates
+from tests.inference.backends.scripted_server import answer, serve_script
 from tests.support import in_process
 from tests.support.settings import PLAIN_FULL
 
@@ -198,3 +199,24 @@ def test_held_out_prompts_do_not_count_as_trained(tmp_path: Path) -> None:
     with open_texts(FileDataset(tuple(files), data)) as texts:
         texts.exclude(rows[:2])
         assert DuplicateSearch(texts, []).find({"a": rows})["a"].exact_ids == [2, 3]
+
+
+def test_a_run_gets_no_verdict_on_the_file_whose_mistakes_it_was_trained_on(
+    tiny_model_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    writer = Writer()
+    pool = [chat(writer.write(4), "no" if number % 4 else "yes") for number in range(16)]
+    write_rows(tmp_path / "pool.jsonl", pool)
+    write_rows(tmp_path / "test.jsonl", [*(chat(writer.write(4), "no") for _ in range(12)), pool[0]])
+    with serve_script() as script:
+        script.reply = lambda text: answer("no")
+        raylm.evaluate(f"{script.url}#m", data="pool.jsonl", metrics="exact_match", mistakes="fixes.jsonl")
+    Path("mixed.jsonl").write_text(f"{json.dumps(chat('Hi', 'no'))}\n{Path('fixes.jsonl').read_text()}")
+    settings = {**PLAIN_FULL, "model.path": str(tiny_model_dir), "run.output": "mine", "metrics.report_to": []}
+    in_process.train(settings, ["data=mixed.jsonl", "num_epochs=1", "global_batch_size=5"])
+    result = raylm.evaluate("mine", data=["pool.jsonl", "test.jsonl"], metrics="loss", max_tokens=1)
+    losses = {one.task: one for one in result.results}
+    assert (losses["pool"].trained, losses["pool"].verdict, result.verdict) == (4, "cannot tell", "cannot tell")
+    assert "trained on mistakes from this file" in losses["pool"].problem
+    assert (losses["test"].trained, losses["test"].problem) == (1, "")
