@@ -19,6 +19,8 @@ from raylm.evaluation.run import EvaluationResult
 from tests.data.support import chat, write_rows
 from tests.inference.backends.scripted_server import Reply, answer, listing, serve_script
 
+pytestmark = pytest.mark.integration
+
 TOOLS = [
     {"type": "function", "function": {"name": name, "parameters": {"type": "object", "properties": properties}}}
     for name, properties in (
@@ -146,6 +148,11 @@ def test_verdicts(url: str, new: str, old: str, verdict: str) -> None:
 def test_more_unwanted_calls_are_worse_on_request(url: str) -> None:
     result = evaluate(url, "always", "never", metrics="unwanted_calls")
     assert result.check.reasons == ["full-tool-turns: unwanted_calls is worse"]
+
+
+def test_a_margin_needs_enough_turns_that_it_applies_to(url: str) -> None:
+    result = evaluate(url, "good", "never", "short.jsonl", max_rows=13, margin={"unwanted_calls": 0.5})
+    assert result.check.reasons == ["short-tool-turns: too few rows for a margin on unwanted_calls"]
 
 
 def test_text_metrics_score_the_last_reply(url: str) -> None:

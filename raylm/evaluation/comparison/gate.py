@@ -14,6 +14,7 @@ from raylm.evaluation.comparison.report import TaskResult, Unused, covers_task, 
 from raylm.evaluation.comparison.statistics import METRICS
 from raylm.evaluation.comparison.table import format_metric
 from raylm.evaluation.comparison.truncation import FAILED_REWARD
+from raylm.evaluation.results import AFTER_RESULTS
 from raylm.utils.formatting import format_count
 
 _MAX_LEFT_OUT_PERCENT = 10
@@ -63,6 +64,8 @@ def check_results(
             doubts += explain_verdicts([result])
         elif margin is not None and result.max_drop is not None:
             doubts.append(f"{_describe_drop(result)}, which exceeds its margin. More rows would narrow this down")
+        elif margin is not None and result.difference and not result.task.endswith(AFTER_RESULTS):
+            doubts.append(f"{result.task}: {result.problem or f'too few rows for a margin on {result.metric}'}")
     if failures:
         return Check("fails", failures)
     doubts += _list_gaps(results, unused) if len(results[0].scores) > 1 else ["there is no model to compare with"]

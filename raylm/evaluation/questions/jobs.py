@@ -114,7 +114,9 @@ class Job:
         if self.is_judged:
             return ["win_rate"]
         if self.kind is Calls:
-            return Calls.default_metrics
+            makes_call = {bool(question.final_calls) for question in self.rows}
+            needs = {"argument_accuracy": True, "missed_calls": True, "unwanted_calls": False}
+            return [name for name in Calls.default_metrics if name not in needs or needs[name] in makes_call]
         compared = ["exact_match", *self.kind.own_metrics, *OPEN_ANSWER_METRICS] if self.compares_answers else []
         if self.task and self.task.rewards:
             return ["reward", *compared]
