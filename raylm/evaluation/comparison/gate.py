@@ -10,10 +10,11 @@ from types import MappingProxyType
 from typing import Literal
 
 from raylm.errors import ConfigError, join_names
-from raylm.evaluation.comparison.report import TaskResult, Unused, explain_verdicts, name_test
+from raylm.evaluation.comparison.report import TaskResult, Unused, covers_task, explain_verdicts, name_test
 from raylm.evaluation.comparison.statistics import METRICS
 from raylm.evaluation.comparison.table import format_metric
 from raylm.evaluation.comparison.truncation import FAILED_REWARD
+from raylm.evaluation.results import AFTER_RESULTS
 from raylm.utils.formatting import format_count
 
 _MAX_LEFT_OUT_PERCENT = 10
@@ -63,6 +64,8 @@ def check_results(
             doubts += explain_verdicts([result])
         elif margin is not None and result.max_drop is not None:
             doubts.append(f"{_describe_drop(result)}, which exceeds its margin. More rows would narrow this down")
+        elif margin is not None and result.difference and not result.task.endswith(AFTER_RESULTS):
+            doubts.append(f"{result.task}: {result.problem or f'too few rows for a margin on {result.metric}'}")
     if failures:
         return Check("fails", failures)
     doubts += _list_gaps(results, unused) if len(results[0].scores) > 1 else ["there is no model to compare with"]
@@ -82,7 +85,7 @@ def _select_tests(results: Sequence[TaskResult], margins: Mapping[str, float]) -
 
 def _list_gaps(results: Sequence[TaskResult], unused: Unused) -> list[str]:
     """Returns the tasks whose left-out rows could hide a regression."""
-    num_compared = {result.task: result.rows + result.trained for result in results if result.metric in METRICS}
+    num_compared = {result.task: result.rows + result.trained for result in results if covers_task(result)}
     gaps = []
     for task, models in unused.items():
         old, new = (
