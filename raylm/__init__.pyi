@@ -5,6 +5,7 @@ from .config.data import EvalSourceConfig as EvalSourceConfig
 from .config.data import SourceConfig as SourceConfig
 from .config.evaluation import EvaluateConfig as EvaluateConfig
 from .config.evaluation import JudgeConfig as JudgeConfig
+from .config.evaluation import MistakesConfig as MistakesConfig
 from .config.evaluation import PeriodicEvaluationConfig as PeriodicEvaluationConfig
 from .config.generate import GenerateConfig as GenerateConfig
 from .config.inference import ChatConfig as ChatConfig

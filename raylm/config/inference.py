@@ -2,7 +2,7 @@
 
 from typing import Annotated, Any, Literal, Self
 
-from pydantic import Field, model_validator
+from pydantic import Field, field_validator, model_validator
 
 from raylm.config.base import BaseConfig, LocalPath, Location, Mark
 from raylm.config.data import FallbackTemplate, StopStrings
@@ -156,6 +156,11 @@ class ChatConfig(SamplingConfig, InferenceConfig):
     tools: list[dict[str, Any]] | LocalPath | None = None
     """Tools that the model may call, as a list in OpenAI's format or a JSON file with one. raylm never runs them.
     Default: those that every training row offered. `[]` offers none."""
+
+    @field_validator("tools", mode="before")
+    @classmethod
+    def _wrap_single_tool(cls, value: object) -> object:
+        return [value] if isinstance(value, dict) else value
 
     @model_validator(mode="after")
     def check_chat(self) -> Self:

@@ -25,6 +25,7 @@ RUN = {"model": "m", "data": "d"}
 NOT_ITEMS = ("num_workers", "num_replicas", "uniform", "loguniform", "integers", "log_integers", "environment")
 """Ranges, and a setting whose single value is a class rather than one of its functions."""
 ITEMS = {
+    "ChatConfig.tools": {"name": "f"},
     "EvaluateConfig.metrics": "loss",
     "LoraConfig.trainable_token_indices": 0,
     "MetricsConfig.report_to": "wandb",

@@ -39,7 +39,7 @@ TAKE_URIS = {
     "generate": "model adapter speculation.model data.path data.image_folder output",
     "score": "model data.path data.image_folder output",
     "evaluate": "model adapter speculation.model against tokenizer data.path data.image_folder rewards.path "
-    "judge.model judge.adapter judge.speculation.model output",
+    "judge.model judge.adapter judge.speculation.model mistakes.output output",
     "ui": "models",
     "vocab extend": "model corpus.path corpus.image_folder output",
 }
