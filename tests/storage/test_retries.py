@@ -90,7 +90,7 @@ def stream_dataset(model: Path, folder: Path, uri: str) -> object:
     return table.lengths.tolist()
 
 
-@pytest.mark.parametrize("work", [pytest.param(run_and_export, marks=pytest.mark.integration), stream_dataset])
+@pytest.mark.parametrize("work", [pytest.param(run_and_export, marks=pytest.mark.slow), stream_dataset])
 def test_work_ends_as_it_would_undisturbed(
     work: Callable[[Path, Path, str], object], bucket: Any, tiny_model_dir: Path, tmp_path: Path
 ) -> None:

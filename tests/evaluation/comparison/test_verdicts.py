@@ -159,7 +159,8 @@ def test_all_tasks_and_metrics_are_corrected_together(tmp_path: Path) -> None:
 
 @pytest.mark.integration
 @pytest.mark.parametrize(
-    ("num_prompts", "has_calls"), [(12, False), (40, False), pytest.param(40, True, marks=pytest.mark.slow)]
+    ("num_prompts", "has_calls"),
+    [(12, False), pytest.param(40, False, marks=pytest.mark.slow), pytest.param(40, True, marks=pytest.mark.slow)],
 )
 def test_equal_models_rarely_get_a_verdict(num_prompts: int, has_calls: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     """Each model has its own luck on each prompt, and a prompt has 1 to about 40 references or turns."""
