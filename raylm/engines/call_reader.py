@@ -15,7 +15,14 @@ from pydantic import ValidationError
 
 from raylm.config.data import FallbackTemplate
 from raylm.data.formats.reasoning import CompletionReader
-from raylm.data.formats.tool_calls import ParsedCalls, ToolCall, collect_calls, find_misfit, has_call_markup
+from raylm.data.formats.tool_calls import (
+    ParsedCalls,
+    ToolCall,
+    collect_calls,
+    find_misfit,
+    has_call_markup,
+    number_calls,
+)
 from raylm.data.problems import RowProblem
 from raylm.data.row_json import dump_json
 from raylm.data.schema import Tool
@@ -113,7 +120,7 @@ class CallReader:
 
     def _read_back(self, calls: Sequence[ToolCall], tools: Sequence[Tool]) -> None:
         """Raises RowProblem if the template can't write the calls, and ModelError if they're read differently."""
-        numbered = [{**call, "id": f"call{number:05}"} for number, call in enumerate(calls)]
+        numbered = number_calls(calls)
         messages = [{"role": "user", "content": "Hi"}, {"role": "assistant", "content": "", "tool_calls": numbered}]
         segments = self._template.render({"messages": messages, "tools": list(tools)}).sequences[-1]
         start = next(index for index, segment in enumerate(segments) if segment.loss)

@@ -13,9 +13,10 @@ from typing import Any
 from raylm.cluster.ray_jobs import check_outlasts_job
 from raylm.config.evaluation import EvaluateConfig, MistakesConfig
 from raylm.data.duplicates.texts import name_corrected_row, read_row_text
-from raylm.data.formats.images import as_content_parts, locate_image
 from raylm.data.formats.preferences import mask_assistant_turns
+from raylm.data.formats.reasoning import split_reasoning
 from raylm.data.formats.tool_calls import has_call_markup, number_calls
+from raylm.data.inspection.convert import to_standalone_message
 from raylm.data.problems import as_utf8
 from raylm.data.row_json import dump_json
 from raylm.data.schema import Message
@@ -28,7 +29,6 @@ from raylm.evaluation.results import Results, RowResult
 from raylm.runs.outputs import check_uploads, is_occupied, parse_output, stage_output
 from raylm.storage.filesystem import as_data_error, format_path
 from raylm.storage.paths import to_location
-from raylm.storage.urls import hide_secrets
 from raylm.utils.formatting import format_count
 
 _SETTING = "mistakes"
@@ -101,32 +101,39 @@ def _list_wrong_answers(
             yield questions[line["id"]], line, name_corrected_row(source.raw, text) if text else ""
 
 
+def _get_right_answer(question: Question) -> Message:
+    own = question.conversation[len(question.prompts[0]) :]  # with its calls and thinking
+    return own[0] if own else {"role": "assistant", "content": question.choices[0]}
+
+
 def _restore_answer(job: Job, question: Question, line: RowResult) -> Message:
-    if job.kind is not Calls:
-        return {"role": "assistant", "content": line["text"]}
-    turn = restore_turn(str(line["answer"]))
+    """It keeps its thinking only if the right answer has some, or a pair would mostly teach whether to think."""
+    parts = split_reasoning(line["text"])
+    turn: Message = {"role": "assistant", "content": parts.answer}
+    if job.kind is Calls:
+        turn = restore_turn(str(line["answer"]))
     if "tool_calls" in turn:
         turn["tool_calls"] = number_calls(turn["tool_calls"], question.conversation[:-1])
+    right = _get_right_answer(question)
+    if parts.reasoning and right.get("reasoning"):
+        turn["reasoning"] = parts.reasoning
+    elif parts.reasoning and split_reasoning(right["content"]).reasoning:
+        turn["content"] = parts.text.removesuffix(parts.answer) + turn["content"]
     return turn
 
 
 def _is_trainable(answer: Message) -> bool:
     """Training would reject a pair with an empty answer, or with a call that doesn't parse."""
-    return "tool_calls" in answer or (bool(answer["content"].strip()) and not has_call_markup(answer["content"]))
+    text = split_reasoning(answer["content"]).answer
+    return "tool_calls" in answer or (bool(text.strip()) and not has_call_markup(text))
 
 
 def _build_row(question: Question, origin: str, wrong: Message | None) -> dict[str, Any]:
     """Returns a pair, or without `wrong`, a conversation that only trains on its last turn."""
     prompt = question.prompts[0]
     assert not isinstance(prompt, str)
-    own = question.conversation[len(prompt) :]  # with its calls and thinking
-    right = {**(own[0] if own else {"role": "assistant", "content": question.choices[0]}), "corrects_row": origin}
-    history = [_locate_images(each, question.file) for each in (prompt if wrong else mask_assistant_turns(prompt))]
+    right = {**_get_right_answer(question), "corrects_row": origin}
+    earlier = prompt if wrong else mask_assistant_turns(prompt)
+    history = [to_standalone_message(message, question.file) for message in earlier]
     row = {"prompt": history, "chosen": [right], "rejected": [wrong]} if wrong else {"messages": [*history, right]}
     return row | {name: value for name, value in question.options.items() if value}
-
-
-def _locate_images(message: Message, dataset: str) -> dict[str, Any]:
-    """Makes image paths independent of the dataset's folder."""
-    images = [hide_secrets(locate_image(str(image), dataset)) for image in message.get("images", ())]
-    return as_content_parts({**message, "images": images}) if images else dict(message)

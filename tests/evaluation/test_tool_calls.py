@@ -12,9 +12,12 @@ import raylm
 from raylm.cli import main
 from raylm.config.evaluation import EvaluateConfig
 from raylm.data.formats.parse import parse_row
+from raylm.data.formats.reasoning import split_reasoning
 from raylm.errors import ConfigError
+from raylm.evaluation.comparison.report import summarize_results
 from raylm.evaluation.kinds.calls import Calls
 from raylm.evaluation.questions.jobs import read_dataset_jobs
+from raylm.evaluation.results import RowResult
 from raylm.evaluation.run import EvaluationResult
 from tests.data.support import chat, write_rows
 from tests.inference.backends.scripted_server import Reply, answer, listing, serve_script
@@ -28,7 +31,7 @@ TOOLS = [
         ("cancel", {"parcel": {"type": "integer"}}),
     )
 ]
-MODELS = ("good", "never", "always", "sloppy", "rambles")
+MODELS = ("good", "never", "always", "sloppy", "rambles", "thinks")
 NUM_ROWS = 36
 
 
@@ -63,6 +66,8 @@ def reply(text: str) -> Reply:
     calls = expect(number)[::-1]
     if model == "rambles":
         return answer("Let me think about whether", "length")
+    if model == "thinks":
+        return answer("No.", reasoning="Hmm.", tool_calls=calls[:1] * 2)
     if model == "always":
         calls = [call("track", carrier="DHL", parcel=number)]
     if model == "sloppy":
@@ -145,6 +150,40 @@ def test_verdicts(url: str, new: str, old: str, verdict: str) -> None:
     assert {one.verdict for one in result.results if one.task == "a-after-results"} == {""}, "they're too few"
 
 
+@pytest.mark.parametrize("num_with_tools", [3, NUM_ROWS - 3])
+def test_a_few_rows_of_another_sort_leave_the_verdict_to_the_rest(url: str, num_with_tools: int) -> None:
+    rows = [build_row(number, is_full=False) for number in range(num_with_tools)]
+    rows += [chat(f"Say {3 * number}", "There's no tool for that.") for number in range(NUM_ROWS - num_with_tools)]
+    write_rows(Path("a.jsonl"), rows)
+    result = evaluate(url, "good", "never", "a.jsonl", metrics="exact_match")
+    assert {(one.rows, one.verdict) for one in result.results} == {(3, ""), (NUM_ROWS - 3, "better")}
+    assert result.verdict == "better"
+
+
+def test_a_model_that_misses_each_of_a_few_calls_doesnt_pass(url: str) -> None:
+    rows = [build_row(3 * number + 1, is_full=False) for number in range(8)]
+    write_rows(Path("a.jsonl"), rows + [chat(f"Say {3 * number}", "I can't.") for number in range(20)])
+    result = evaluate(url, "never", "good", "a.jsonl", metrics="exact_match")
+    assert result.check.reasons == ["a-tool-turns: too few independent rows for a verdict (8)"]
+
+
+def test_a_few_rows_with_tools_leave_the_loss_its_verdict_and_samples() -> None:
+    rows = [build_row(number, is_full=False) for number in range(3)]
+    write_rows(Path("a.jsonl"), rows + [chat(f"Say {number}", f"I say {number}.") for number in range(20)])
+    turns, loss = read_dataset_jobs(EvaluateConfig(model="m", data="a.jsonl"))
+    assert sum(row.is_sampled for row in loss.rows) == 10
+    graded: list[RowResult] = []
+    for turn in turns.rows:
+        right = turn.choices[0]
+        graded.append(Calls(()).grade(right, right) | {"id": turn.id, "expected": right, "answer": right})
+    losses: list[list[RowResult]] = [
+        [{"id": row, "nats": factor * (5.0 + row), "tokens": 5} for row in range(23)] for factor in (2, 1)
+    ]
+    old, new = ({turns.name: graded, loss.name: lines} for lines in losses)
+    verdicts = {(one.task, one.verdict) for one in summarize_results({"old": old, "new": new})}
+    assert verdicts == {("a-tool-turns", ""), ("a", "better")}
+
+
 def test_more_unwanted_calls_are_worse_on_request(url: str) -> None:
     result = evaluate(url, "always", "never", metrics="unwanted_calls")
     assert result.check.reasons == ["full-tool-turns: unwanted_calls is worse"]
@@ -216,6 +255,18 @@ def test_mistakes_become_private_rows_or_pairs(url: str) -> None:
     assert pairs[1].fields["rejected"] == [{"role": "assistant", "content": "There's no tool for that."}]
     with pytest.raises(ConfigError, match="already exists"):
         evaluate(url, "good", mistakes="rows.jsonl")
+
+
+def test_both_sides_of_a_pair_think_or_neither_does(url: str) -> None:
+    rows = [build_row(1, is_full=False), build_row(4, is_full=False), build_row(7, is_full=False)]
+    rows[0]["messages"][1]["reasoning"] = "Track it."
+    rows[1]["messages"][1]["content"] = "<think>Track it.</think>"
+    write_rows(Path("a.jsonl"), [chat("Say 0", "Yes."), chat("Say 3", "<think>Agree.</think>Yes."), *rows])
+    evaluate(url, "thinks", data="a.jsonl", mistakes={"output": "pairs.jsonl", "pairs": True})
+    rejected = [pair["rejected"][0] for pair in read_lines("pairs.jsonl")]
+    thinking = [(turn.get("reasoning"), split_reasoning(turn["content"]).reasoning) for turn in rejected]
+    assert thinking == [(None, None), (None, "Hmm."), ("Hmm.", None), (None, "Hmm."), (None, None)]
+    assert [len(turn.get("tool_calls", ())) for turn in rejected] == [0, 0, 2, 2, 2]
 
 
 def test_an_unfinished_answer_is_no_mistake(url: str) -> None:

@@ -55,7 +55,8 @@ class NearDuplicates:
         problem: Why the rows were not checked. Empty if they were.
         exact_ids: Ids of the evaluation rows that equal a training row, including its completion, or share a block
             of plain text with one.
-        has_corrections: Whether training rows were made from a model's mistakes on these rows.
+        has_corrections: Whether training rows were made from a model's mistakes on these rows, or some of these rows
+            are saved mistakes themselves.
     """
 
     num_rows: int = 0

@@ -140,12 +140,20 @@ def to_standalone_object(row: ParsedRow, path: str) -> dict[str, Any]:
     if row.kind == "tokens":
         return {"input_ids": row.tokens[0], "labels": row.tokens[1]}
     if row.kind == "image_text":
-        return {**row.fields, "messages": [_locate_images(message, path) for message in row.fields["messages"]]}
+        return {**row.fields, "messages": [to_standalone_message(each, path) for each in row.fields["messages"]]}
     if row.kind == "conversation" and row.other_answers and (listed := _to_squad_object(row)):
         return listed
     if row.kind == "conversation" and (texts := row.find_prompt_and_completion()):
         return {"question": texts[0], "answer": texts[1]}  # unlike a message, it may already have the chat template
     return _to_json_object(row)
+
+
+def to_standalone_message(message: Mapping[str, Any], path: str) -> dict[str, Any]:
+    """Returns a message of the file at `path`, with image paths that work from any folder."""
+    if "images" not in message:
+        return dict(message)
+    images = [hide_secrets(locate_image(image, path)) for image in message["images"]]
+    return as_content_parts({**message, "images": images})
 
 
 def _to_squad_object(row: ParsedRow) -> dict[str, Any] | None:
@@ -163,7 +171,7 @@ def _to_pair_object(row: ParsedRow, path: str) -> dict[str, Any]:
     pair = {key: row.fields[key] for key in ("tools", "chat_template_kwargs", "margin") if key in row.fields}
     prompt = row.fields.get("prompt") or [{"role": "user", "content": row.fields["input"]}]
     for key, messages in zip(("prompt", "chosen", "rejected"), (prompt, *select_pair(row)), strict=True):
-        pair[key] = [_locate_images(message, path) for message in messages]
+        pair[key] = [to_standalone_message(message, path) for message in messages]
     return {**pair, "prompt": _restore_text_prompt(row, pair["prompt"])}
 
 
@@ -172,13 +180,6 @@ def _restore_text_prompt(row: ParsedRow, prompt: Sequence[Mapping[str, Any]]) ->
     content = prompt[0]["content"]
     is_text = row.has_text_prompt and isinstance(content, str) and prompt == [{"role": "user", "content": content}]
     return content if is_text else prompt
-
-
-def _locate_images(message: Mapping[str, Any], path: str) -> dict[str, Any]:
-    if "images" not in message:
-        return dict(message)
-    images = [hide_secrets(locate_image(image, path)) for image in message["images"]]
-    return as_content_parts({**message, "images": images})
 
 
 def _to_json_object(row: ParsedRow) -> dict[str, Any]:

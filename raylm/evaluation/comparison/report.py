@@ -10,6 +10,7 @@ from raylm.errors import DataError
 from raylm.evaluation.comparison.statistics import (
     METRICS,
     MIN_ROWS,
+    SIGNIFICANCE,
     Difference,
     Estimate,
     compare_paired,
@@ -145,9 +146,9 @@ def _flag_guessing(
     A base model rarely answers with a bare label or list, so any fine-tune would beat it just by learning the format.
     """
     tasks: set[str] = set()
-    for task, lines in new.items():
+    for task in new.keys() - _list_small_tasks(results):
         trained = trained_ids.get(task, ())
-        if may_be_guessing([line for line in lines if line["id"] not in trained]):
+        if may_be_guessing([line for line in new[task] if line["id"] not in trained]):
             # Few turns after a result make another call, so they say little about the rest of their dataset.
             tasks |= {task} if task.endswith(AFTER_RESULTS) else list_dataset_tasks([name_dataset(task)])
     return [
@@ -158,11 +159,9 @@ def _flag_guessing(
 
 def _withhold_loss_gains(results: Sequence[TaskResult], new: Results) -> list[TaskResult]:
     """Withholds `better` from the loss of a dataset whose answers were scored too, and show no gain."""
-    answered = [
-        result
-        for result in results
-        if result.task.endswith(ENDINGS) and not any("nats" in line for line in new[result.task])
-    ]
+    tasks = {task for task, lines in new.items() if task.endswith(ENDINGS) and not any("nats" in row for row in lines)}
+    tasks -= _list_small_tasks(results)
+    answered = [result for result in results if result.task in tasks]
     with_gain = {name_dataset(result.task) for result in answered if result.verdict == "better"}
     without_gain = {name_dataset(result.task) for result in answered} - with_gain
     return [
@@ -451,13 +450,30 @@ def _add_verdicts(results: Sequence[TaskResult], requested: Collection[str]) -> 
 def _list_small_parts(results: Sequence[TaskResult], requested: Collection[str]) -> set[tuple[str, str]]:
     """Returns the tasks and metrics that cover a few of a dataset's turns. They would keep it from any verdict."""
     large = {result.task for result in results if result.groups >= MIN_ROWS}
+    small_tasks = _list_small_tasks(results)
+    needed = set(requested) - {"exact_match"}  # which the dataset's large task has too
     return {
         (result.task, result.metric)
         for result in results
         if result.groups < MIN_ROWS
-        and not large.isdisjoint((result.task, name_dataset(result.task) + TOOL_TURNS))
-        and (result.task.endswith(AFTER_RESULTS) or not (covers_task(result) or result.metric in requested))
+        and (result.task in large or result.task in small_tasks)
+        and (result.task.endswith(AFTER_RESULTS) or result.metric not in needed)
+        and not _looks_worse(result)
     }
+
+
+def _looks_worse(result: TaskResult) -> bool:
+    """Even a few rows can show that much, and then `--fail-if worse` mustn't pass."""
+    change = result.difference
+    assert change is not None
+    return change.p_value < SIGNIFICANCE and (change.value > 0) != METRICS[result.metric].higher_is_better
+
+
+def _list_small_tasks(results: Sequence[TaskResult]) -> set[str]:
+    """Returns the tasks that only have a few rows of a larger dataset, because tools have divided its turns."""
+    divided = {name_dataset(result.task) for result in results if result.task.endswith((TOOL_TURNS, AFTER_RESULTS))}
+    large = {result.task for result in results if result.groups >= MIN_ROWS}
+    return list_dataset_tasks(divided & set(map(name_dataset, large))) - large
 
 
 def covers_task(result: TaskResult) -> bool:

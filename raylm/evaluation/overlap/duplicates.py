@@ -24,7 +24,7 @@ DUPLICATES_FILE = "near-duplicates.json"
 WITHOUT_DUPLICATES = " without near duplicates"
 _TOO_FEW = "too few rows remain for a result without near duplicates"
 _CORRECTED = (
-    "a model was trained on mistakes from this file, so the other rows favor the model that made them. "
+    "a model was trained on mistakes from this file, or it holds saved mistakes, so its rows favor one model. "
     "Evaluate on other data"
 )
 
@@ -129,7 +129,7 @@ def collect_trained_ids(rows: DuplicatesByTask) -> dict[str, set[int]]:
 
 
 def withhold_verdicts(rows: DuplicatesByTask, results: Sequence[TaskResult]) -> list[TaskResult]:
-    """Returns the results, with `cannot tell` for the datasets whose mistakes either model was trained on."""
+    """Returns the results, with `cannot tell` for the datasets with `NearDuplicates.has_corrections`."""
     corrected = {
         name_dataset(task) for task, models in rows.items() for found in models.values() if found.has_corrections
     }

@@ -127,7 +127,9 @@ def _search_run(run: RunDir, tasks: Mapping[str, EvaluatedRows], address: str | 
         search = DuplicateSearch(texts, [task.rows for task in tasks.values() if task.has_template])
         names = {name + _NAMES: task.names for name, task in tasks.items()}
         found = search.find({name: task.rows for name, task in tasks.items()} | names)
-        return {name: replace(found[name], has_corrections=bool(found[name + _NAMES].exact_ids)) for name in tasks}
+    corrected = {name for name in tasks if found[name + _NAMES].exact_ids}
+    corrected |= {name for name, task in tasks.items() if any(row.text.corrects for row in task.rows)}
+    return {name: replace(found[name], has_corrections=name in corrected) for name in tasks}
 
 
 def _list_complete_stages(run: RunDir) -> list[Stage]:

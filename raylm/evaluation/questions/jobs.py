@@ -239,7 +239,7 @@ def read_dataset_jobs(
         rows = [replace(row, file=row.file + num_files, is_pair=is_pair) for row in source_rows]
         num_files += len(files)
         job = Job(source.metric_name, files, rows, source_rows=source_rows, offers_tools=bool(with_tools))
-        has_answers = any(other.compares_answers for other in own)
+        has_answers = any(other.compares_answers and not (other.kind is Calls and reply_rows) for other in own)
         is_asked_for = config.metrics and not wants_answers
         position = len(jobs) - len(own) if is_asked_for else len(jobs)  # before the check for guessing, which wasn't
         jobs.insert(position, job if has_answers else _add_samples(answer_config, job))

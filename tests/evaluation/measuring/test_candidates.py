@@ -95,8 +95,10 @@ def test_a_base_whose_template_drops_tools_gets_the_runs(tiny_model_dir: Path, t
     rows = [{"messages": [{"role": "user", "content": "Go"}, reply], "tools": [{"name": "f"}]} for reply in replies]
     data = write_rows(tmp_path / "a.jsonl", rows)
     settings = {"data": data, "max_tokens": 2, "output": tmp_path / "evals"}
-    with pytest.raises(ModelError, match="its tool calls can't be read"):
+    with pytest.raises(ModelError, match=r"its tool calls can't be read.*set metrics=loss"):
         raylm.evaluate(base, **settings)
+    without_calls = write_rows(tmp_path / "b.jsonl", rows[1:])
+    assert {one.task for one in raylm.evaluate(base, **settings | {"data": without_calls}).results} == {"b"}
     training = {**PLAIN_FULL, "model.path": str(base), "run.output": str(tmp_path / "mine"), "metrics.report_to": []}
     in_process.train(training, [f"data={data}", "template=qwen2_5_1m", "max_steps=1", "global_batch_size=2"])
     result = raylm.evaluate(tmp_path / "mine", **settings)

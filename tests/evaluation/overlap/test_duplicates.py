@@ -212,11 +212,14 @@ def test_a_run_gets_no_verdict_on_the_file_whose_mistakes_it_was_trained_on(
     with serve_script() as script:
         script.reply = lambda text: answer("no")
         raylm.evaluate(f"{script.url}#m", data="pool.jsonl", metrics="exact_match", mistakes="fixes.jsonl")
+        write_rows(tmp_path / "other.jsonl", [chat(writer.write(4), "yes") for _ in range(12)])
+        raylm.evaluate(f"{script.url}#m", data="other.jsonl", metrics="exact_match", mistakes="unseen.jsonl")
     Path("mixed.jsonl").write_text(f"{json.dumps(chat('Hi', 'no'))}\n{Path('fixes.jsonl').read_text()}")
     settings = {**PLAIN_FULL, "model.path": str(tiny_model_dir), "run.output": "mine", "metrics.report_to": []}
     in_process.train(settings, ["data=mixed.jsonl", "num_epochs=1", "global_batch_size=5"])
-    result = raylm.evaluate("mine", data=["pool.jsonl", "test.jsonl"], metrics="loss", max_tokens=1)
+    result = raylm.evaluate("mine", data=["pool.jsonl", "test.jsonl", "unseen.jsonl"], metrics="loss", max_tokens=1)
     losses = {one.task: one for one in result.results}
     assert (losses["pool"].trained, losses["pool"].verdict, result.verdict) == (4, "cannot tell", "cannot tell")
     assert "trained on mistakes from this file" in losses["pool"].problem
     assert (losses["test"].trained, losses["test"].problem) == (1, "")
+    assert (losses["unseen"].trained, losses["unseen"].verdict) == (0, "cannot tell"), "as for held-out mistakes"
