@@ -262,7 +262,7 @@ def lost_input(cell: Cell) -> None:
         return "SlowDown" if cell.has_reached() and is_rows and is_later_part else None
 
     with inject(refuse):
-        cell.fail("cannot be read: .*SERVICE_UNAVAILABLE")
+        cell.fail("cannot be read: .*(?:SLOW_DOWN|SERVICE_UNAVAILABLE)")
     cell.succeed()
 
 
