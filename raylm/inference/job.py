@@ -52,7 +52,8 @@ class Job:
         plan_stage: Returns the Ray Data actors to start, given whether they have GPUs.
         min_ray_data_rows: From this size on, Ray Data takes the job, as it takes any large one. None means never.
         count_calls: Returns how many batches to compute at once, given the number of finished ranges. Default: one.
-        resume: See `ResultLog`, also for `reuse`.
+        resume: See `ResultLog`.
+        reuse: See `ResultLog`.
     """
 
     action: str
