@@ -138,7 +138,7 @@ ROWS = [
     Row("evaluate", "judge.engine", {"tokenizer": "second"}, "second/tokenizer_config.json", JUDGED),
 ]
 WITHOUT_ROW = {
-    "is written": "output run.output run.storage_path data.cache metrics.mlflow.tracking_uri",
+    "is written": "output mistakes.output run.output run.storage_path data.cache metrics.mlflow.tracking_uri",
     "names no content": "cluster.address cluster_address host route_prefix proxy api_key_env data.on_bad_row "
     "metrics.report_to allowed_hosts resume against_api_key_env data.encoding encoding",
     "belongs to another setting": "model.revision objective.teacher_revision revision",
@@ -161,12 +161,12 @@ SETTINGS: dict[str, dict[str, Any]] = {
 
 
 @pytest.fixture(scope="module")
-def originals(tiny_model_dir: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
+def originals(served_model_dir: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A folder with everything that the rows name. `second` is a reward model if a row needs one."""
     folder = tmp_path_factory.mktemp("originals")
     for name in ("model", "second", *(f"hub/models--org--tiny/snapshots/{c}" for c in (COMMIT, "b" * 40))):
-        shutil.copytree(tiny_model_dir, folder / name)
-    build_adapter(folder / "adapters/polite", tiny_model_dir, seed=1)
+        shutil.copytree(served_model_dir, folder / name)
+    build_adapter(folder / "adapters/polite", served_model_dir, seed=1)
     for name, text in {**FILES, HUB: COMMIT}.items():
         (folder / name).parent.mkdir(exist_ok=True)
         (folder / name).write_text(text)

@@ -277,7 +277,6 @@ ODD_REQUESTS: dict[str, Request] = {
         400, tools=[TOOL], tool_choice={"type": "function", "function": {"name": "none"}}
     ),
     "stream_options without stream": chat(400, stream_options={"include_usage": True}),
-    "response of an earlier one that is gone": response(404, previous_response_id="resp_gone"),
     "no such response": Request(path="/v1/responses/resp_gone", method="GET", status=404),
     "detokenize outside the vocabulary": Request(
         path="/detokenize", body={"model": MODEL, "tokens": [10_000_000_000]}, status=400
@@ -286,8 +285,9 @@ ODD_REQUESTS: dict[str, Request] = {
     "template of the request that does not parse": chat(400, chat_template="{% if %}"),
 }
 
-# Bare vLLM 0.32 responds to these with 500, or lets them choose how much memory it uses.
+# Bare vLLM 0.32 responds to these with 500 or without a reason, or lets them choose how much memory it uses.
 REFUSED_BY_US: dict[str, Request] = {
+    "continuing a response, which is never stored": response(400, previous_response_id="resp_gone"),
     "padding through template kwargs": chat(
         400, chat_template_kwargs={"tokenize": True, "padding": "max_length", "max_length": 100}
     ),
