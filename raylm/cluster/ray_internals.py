@@ -512,7 +512,7 @@ class DeploymentTarget:
 
     Attributes:
         env_vars: Variables of the replicas' runtime environment.
-        options: Arguments of `Deployment.options` whose change would start or stop replicas.
+        options: Arguments of `Deployment.options` that keep the running replicas.
     """
 
     env_vars: Mapping[str, str]
@@ -562,7 +562,7 @@ def describe_deployment(info: "DeploymentInfo") -> DeploymentTarget:
     autoscaling = info.deployment_config.autoscaling_config
     options = {
         "version": info.version,
-        "autoscaling_config": autoscaling,
+        "autoscaling_config": autoscaling and autoscaling.model_copy(update={"initial_replicas": None}),
         "num_replicas": None if autoscaling else info.deployment_config.num_replicas,
         **{name: getattr(info.replica_config, name) for name in _REPLICA_OPTIONS},
     }

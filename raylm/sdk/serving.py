@@ -179,6 +179,7 @@ def rollback(
     """Restores the model that a deployment served before, without dropping requests (docs/next-version.md).
 
     That version gets its own generation settings back. The server keeps its current names, API keys, TLS and limits.
+    Calling it again changes nothing, but waits for the first rollback to finish.
 
     Args:
         app_name: The application. Required if the cluster has any besides the default, raylm.

@@ -1,7 +1,7 @@
 """Turns a plan into a Serve application: deployments, resources and replica environments."""
 
 import inspect
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
@@ -14,6 +14,7 @@ from raylm.serving.middleware.api_keys import KEY_VARIABLE
 from raylm.serving.plan import PlannedModel, ServePlan, compute_version, plan_server
 from raylm.serving.proxy import find_host
 from raylm.serving.request_cost import MAX_ENTRIES
+from raylm.serving.stored_plan import dump_plan
 from raylm.utils.log_level import LEVEL_VARIABLE, is_verbose
 
 if TYPE_CHECKING:
@@ -53,7 +54,10 @@ def plan_for_serve(args: ServeArgs) -> ServePlan:
 
 
 def build_application(
-    plan: ServePlan, removed: Sequence[PlannedModel] = (), options: DeploymentOptions | None = None
+    plan: ServePlan,
+    removed: Sequence[PlannedModel] = (),
+    options: DeploymentOptions | None = None,
+    keep_counts: Collection[str] = (),
 ) -> "Application":
     """Returns one deployment that clients reach directly, or a gateway with one deployment for each model behind it.
 
@@ -63,6 +67,8 @@ def build_application(
         removed: Models of the running application that the plan no longer has. They keep running, but get no new
             requests.
         options: Overrides the plan's options for running deployments that must not restart.
+        keep_counts: Deployments that keep their number of replicas, as far as the plan's limits allow. Any other
+            starts at least one, so that a model that doesn't load fails at deployment.
     """
     from ray import serve
 
@@ -71,22 +77,25 @@ def build_application(
     def keep_running_options(deployment: "Deployment") -> "Deployment":
         return set_deployment_options(deployment, **running_options.get(deployment.name, {}))
 
+    def make_engine(replica_class: type, model: PlannedModel) -> "Deployment":
+        keeps_count = model.deployment in keep_counts
+        return keep_running_options(_make_model_deployment(replica_class, model, keeps_count=keeps_count))
+
     if not plan.has_gateway:
         from raylm.serving.replica import Replica
 
         [model] = plan.models
-        deployment = keep_running_options(_make_model_deployment(serve.ingress()(Replica), model))
-        return deployment.bind(model.args, plan.admission, model.adapters, plan=plan)
+        return make_engine(serve.ingress()(Replica), model).bind(model.deployment, raylm_plan=dump_plan(plan))
 
     from raylm.serving.gateway.forward import EngineReplica
     from raylm.serving.gateway.ingress import EngineRoute, Gateway
 
     running = [*plan.models, *removed]
-    plan_with_removed = plan.replace({"models": tuple(running)})
-    engines = {}
-    for model in running:
-        deployment = keep_running_options(_make_model_deployment(EngineReplica, model))
-        engines[model.deployment] = deployment.bind(model.args, model.adapters, plan=plan_with_removed)
+    with_removed = dump_plan(plan.replace({"models": tuple(running)}))
+    engines = {
+        model.deployment: make_engine(EngineReplica, model).bind(model.deployment, raylm_plan=with_removed)
+        for model in running
+    }
     routes = [
         EngineRoute(model.deployment, model.names, scales_to_zero=model.args.min_replicas == 0) for model in plan.models
     ]
@@ -110,7 +119,7 @@ def build_application(
     )
     version = compute_version(routes, plan.admission, sorted(engines))
     gateway = keep_running_options(set_deployment_options(gateway, version=version))
-    return gateway.bind(routes, engines, plan.admission, plan=plan)
+    return gateway.bind(routes, engines, plan.admission, raylm_plan=dump_plan(plan))
 
 
 def make_surge_options() -> dict[str, int]:
@@ -150,7 +159,7 @@ def _make_logging_config() -> dict[str, Any]:
     return {"enable_access_log": False, "log_level": "DEBUG" if is_verbose() else "INFO"}
 
 
-def _make_model_deployment(replica_class: type, model: PlannedModel) -> "Deployment":
+def _make_model_deployment(replica_class: type, model: PlannedModel, *, keeps_count: bool = False) -> "Deployment":
     """Returns the Serve deployment of a model."""
     from ray import serve
 
@@ -161,8 +170,9 @@ def _make_model_deployment(replica_class: type, model: PlannedModel) -> "Deploym
     if args.is_autoscaled:
         scaling = {key: getattr(args, key) for key in ("min_replicas", "max_replicas", "downscale_delay_s")}
         scaling["target_ongoing_requests"] = args.target_ongoing_requests
-        # One replica starts even if the minimum is 0, so that a model that does not load fails at deployment.
-        options = {"autoscaling_config": {**scaling, "initial_replicas": max(args.min_replicas, 1)}}
+        if args.min_replicas == 0 and not keeps_count:
+            scaling["initial_replicas"] = 1  # Serve goes back to it at every change, however busy the model is
+        options = {"autoscaling_config": scaling}
     if num_gpus and spans_nodes(args.engine):
         # The engine's ranks are actors with one GPU each. The first one is on the replica's node.
         own_bundle = {"CPU": args.num_cpus, "GPU": 1, **placement.bundle}

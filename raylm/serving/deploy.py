@@ -1,14 +1,8 @@
-"""`raylm deploy`: long-running applications on a cluster, with zero-downtime upgrades.
-
-Serve starts the new replicas alongside the old ones, which stop once their replacements are ready
-(`max_surge_percent`). A new gateway waits until every engine is ready, and removed models keep running until it has
-taken over. If the new version fails, the old replicas are still running, so the previous config is redeployed.
-All of this needs Ray 2.60. Earlier versions stop each old replica first, so requests wait for its replacement.
-"""
+"""`raylm deploy`: deploys, lists, rolls back and deletes long-running applications. switch.py makes each change."""
 
 import logging
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
@@ -20,30 +14,23 @@ from raylm.cluster.ray_internals import list_route_prefixes
 from raylm.config.load import Overrides, load_config
 from raylm.config.serving import DEFAULT_APP_NAME, ServeConfig
 from raylm.console.progress import show_phases
-from raylm.errors import ClusterError, ModelError, ServingError, join_names
+from raylm.errors import ClusterError, ModelError, ServingError
 from raylm.runs.fingerprint import Model, fingerprint_content
-from raylm.serving.application import GATEWAY_DEPLOYMENT, DeploymentOptions, build_application, make_surge_options
+from raylm.serving.application import make_surge_options
 from raylm.serving.checks import check_cluster
-from raylm.serving.locks import claim_application, hold_application_lock, hold_serve_lock
+from raylm.serving.locks import claim_application, hold_application_lock
 from raylm.serving.other_applications import check_other_applications, describe_application
 from raylm.serving.plan import ModelVersion, PlannedModel, ServePlan, plan_server
-from raylm.serving.proxy import find_proxy, shut_down_if_empty, start_proxy
-from raylm.serving.rollback import plan_rollback
+from raylm.serving.proxy import find_proxy, shut_down_if_empty
+from raylm.serving.rollback import is_rolled_back, plan_rollback
 from raylm.serving.running_plan import (
+    find_target_plan,
     is_raylm_application,
     list_raylm_applications,
-    read_running_options,
     read_running_plans,
 )
-from raylm.serving.status import (
-    OWN_APPLICATION_REMEDY,
-    describe_loading,
-    find_application,
-    hide_serve_log,
-    log_choices,
-    submit_application,
-    wait_for_application,
-)
+from raylm.serving.status import OWN_APPLICATION_REMEDY, find_application, hide_serve_log
+from raylm.serving.switch import finish_switch, replace_application
 from raylm.serving.upgrade import check_upgrade
 from raylm.storage.urls import hide_secrets
 from raylm.utils.display import ReadableResult
@@ -99,7 +86,8 @@ class Deployment(ReadableResult):
     serving: dict[str, ServedVersion] = field(default_factory=dict)
     """Each model's name -> the version that answers its requests."""
     previous: dict[str, ServedVersion] = field(default_factory=dict)
-    """Each model's name -> the version before, if it had one. `raylm.rollback` restores it."""
+    """Each model's name -> the version before, if it had one. `raylm.rollback` restores it, unless a rollback is what
+    replaced it."""
 
 
 def deploy_app(config: ServeConfig) -> Deployment:
@@ -117,7 +105,7 @@ def deploy_app(config: ServeConfig) -> Deployment:
         running = read_running_plans(app_name)
         plan = _plan_next_version(config, running, waits=True)
         previous = running[0] if running else None
-        _replace_application(plan, previous, begin_phase)
+        replace_application(plan, previous, begin_phase)
         claim_application(app_name)
         return _describe_running(app_name)
 
@@ -126,6 +114,8 @@ def roll_back_app(
     cluster_address: str | None = None, app_name: str | None = None, overrides: Overrides = ()
 ) -> Deployment:
     """Takes back an application's latest upgrade, in the same way that `deploy_app` made it.
+
+    If a rollback has already done so, this only waits for it to finish.
 
     Args:
         app_name: Required if several raylm applications are running.
@@ -136,14 +126,19 @@ def roll_back_app(
     """
     with show_phases("connecting to the cluster") as begin_phase, _connect_to_cluster(cluster_address):
         app_name = app_name or _choose_default_name()
-        with hold_application_lock(app_name):
+        target = find_target_plan(app_name)
+        with hold_application_lock(app_name, waits=target is not None and is_rolled_back(target)):
             running = read_running_plans(app_name)
             if not running:
                 raise make_missing_error(app_name, list_raylm_applications())
             plan = plan_rollback(running, time=time.time())
             plan = plan.replace({"config": load_config(ServeConfig, plan.config, overrides)})
-            check_cluster([(model.args, model.num_gpus) for model in plan.models], find_nodes(cluster_address))
-            _replace_application(plan, running[0], begin_phase)
+            if is_rolled_back(running[-1]):
+                finish_switch(plan, running[0], begin_phase)
+                logger.warning("Nothing changed: the upgrade was already rolled back. To redo it, deploy that model.")
+            else:
+                check_cluster([(model.args, model.num_gpus) for model in plan.models], find_nodes(cluster_address))
+                replace_application(plan, running[0], begin_phase)
             claim_application(app_name)
             return _describe_running(app_name)
 
@@ -233,58 +228,6 @@ def _choose_default_name() -> str:
 def _describe_applications() -> str:
     descriptions = [f"the {describe_application(name)}" for name in list_raylm_applications()]
     return f"The cluster runs {'; '.join(descriptions)}."
-
-
-def _replace_application(plan: ServePlan, previous: ServePlan | None, begin_phase: Callable[[str], None]) -> None:
-    """Replaces the running application with the plan. If that fails, restores the previous one and raises the error.
-
-    Args:
-        begin_phase: Called with the name of each phase.
-    """
-    from ray import serve
-
-    deployments = {model.deployment for model in plan.models}
-    removed: list[PlannedModel] = []
-    options: DeploymentOptions = {}
-    if previous is not None:
-        # Removed models keep running until the new gateway has replaced the old one, which still routes to them.
-        removed = [model for model in previous.models if model.deployment not in deployments]
-        options = read_running_options(previous)
-        logger.info("upgrading the %s", describe_application(previous.config.app_name))
-    if all(options.get(model.deployment, {}).get("version") == model.version for model in plan.models):
-        logger.info("the models' settings and files are unchanged")
-    options_of_removed = {
-        name: values for name, values in options.items() if name not in (*deployments, GATEWAY_DEPLOYMENT)
-    }
-    begin_phase("starting Ray Serve")
-    proxy = None
-    try:
-        with hold_serve_lock():
-            proxy = start_proxy(plan.config, detached=True)
-            begin_phase(describe_loading(plan))
-            submit_application(build_application(plan, removed, options_of_removed), plan.config)
-        url = proxy.make_url(plan.config.route_prefix)
-        wait_for_application(plan, url)
-        if removed:
-            submit_application(build_application(plan), plan.config)
-            wait_for_application(plan, url)
-    except BaseException as error:
-        if proxy is None:  # nothing has changed
-            raise
-        if previous is None:
-            serve.delete(plan.config.app_name)
-            if proxy.kind != "running":
-                shut_down_if_empty()
-            raise
-        logger.warning("the new version failed; restoring the previous one")
-        begin_phase("restoring the previous version")
-        submit_application(build_application(previous, options=options), previous.config)
-        wait_for_application(previous, proxy.make_url(previous.config.route_prefix))
-        if isinstance(error, ServingError):
-            raise ServingError(error.where, error.problem, "The previous version is still serving.") from None
-        raise
-    log_choices(plan)
-    begin_phase(f"{join_names(plan.names)}: ready at {url}/v1")
 
 
 def _check_same_route_prefix(plan: ServePlan, running: ServePlan) -> None:

@@ -25,10 +25,10 @@ _REMEDY = "Wait for it to finish."
 _THREAD_LOCKS: dict[str, threading.Lock] = {}
 
 
-def hold_application_lock(app_name: str) -> AbstractContextManager[None]:
-    """Locks an application for changes. Raises ServingError if another process holds the lock."""
+def hold_application_lock(app_name: str, *, waits: bool = False) -> AbstractContextManager[None]:
+    """Locks an application for changes. Unless it `waits`, raises ServingError if another process holds the lock."""
     problem = f"another raylm command is changing the application {app_name!r}."
-    return _hold_lock(f"application/{app_name}", _APPLICATION_TIMEOUT_S, problem)
+    return _hold_lock(f"application/{app_name}", threading.TIMEOUT_MAX if waits else _APPLICATION_TIMEOUT_S, problem)
 
 
 def hold_serve_lock() -> AbstractContextManager[None]:

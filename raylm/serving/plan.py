@@ -12,9 +12,9 @@ import re
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
-from typing import Any
+from typing import Annotated, Any
 
-from pydantic import Field, field_validator
+from pydantic import ConfigDict, PlainSerializer, field_validator
 
 from raylm.cluster.connection import connect_to_ray, would_start_ray
 from raylm.cluster.hardware import find_hardware
@@ -63,6 +63,8 @@ from raylm.serving.versions import (
     drop_server_options,
     fingerprint_files,
     has_same_settings,
+    list_models,
+    list_objects,
 )
 from raylm.storage.urls import LOOPBACK
 from raylm.utils.formatting import format_command
@@ -76,9 +78,13 @@ DIRECT_DEPLOYMENT = "engine"
 _MODEL_KEYS = set(ModelArgs.model_fields)
 _UNINHERITED_KEYS = {"model", "name", "aliases"}
 _ADAPTER_KEYS = {"adapter", "adapters"}
+_GIVEN_ONLY = PlainSerializer(lambda config: config.model_dump(mode="json", exclude_unset=True), when_used="json")
+"""Stores what the user asked for without its defaults, so that an upgrade follows a new release's."""
 
 
 class _Planned(BaseConfig):
+    model_config = ConfigDict(ser_json_bytes="hex", val_json_bytes="hex")
+
     @field_validator("*", mode="before")
     @classmethod
     def read_value(cls, value: ValueT, info: object) -> ValueT:
@@ -92,7 +98,7 @@ class ModelVersion(_Planned):
     args: ModelArgs
     """Replica arguments, with absolute paths and `name` and `max_lora_rank` set. `engine` includes vLLM's arguments for
     `rope` and `template`, so replicas need no template file."""
-    requested: ModelArgs
+    requested: Annotated[ModelArgs, _GIVEN_ONLY]
     """`args` without the values derived from the adapters, `rope`, `template` and `split`. Upgrades compare these."""
     num_gpus: float
     """Number of GPUs per replica."""
@@ -102,6 +108,8 @@ class ModelVersion(_Planned):
     """Name -> `identify_export` of the adapters that can be served when the server starts."""
     files: dict[str, str] = {}
     """See `fingerprint_files`. Empty if raylm 0.9.0 planned it."""
+    objects: dict[str, dict[str, str]] = {}
+    """See `list_objects`. With it, a replica finds its node's copy without asking the bucket."""
     step: int | None = None
     """The training step that was exported. None unless raylm trained the model."""
     deployed_at: float | None = None
@@ -119,6 +127,8 @@ class PlannedModel(ModelVersion):
     """A hash of the replica's settings and files. Serve replaces replicas whose version differs."""
     previous: ModelVersion | None = None
     """The version that this one replaced."""
+    is_restored: bool = False
+    """Whether a rollback brought this version in. If so, `previous` is the version that the user rejected."""
 
     @property
     def names(self) -> tuple[str, ...]:
@@ -140,18 +150,23 @@ class PlannedModel(ModelVersion):
 
 
 class ServePlan(_Planned):
-    """A server plan. Its JSON form contains no API keys."""
+    """A server plan. It holds digests of the API keys, never the keys."""
 
-    config: ServeConfig
+    config: Annotated[ServeConfig, _GIVEN_ONLY]
     """The server's settings. Each model's resolved settings are in `models`."""
     models: tuple[PlannedModel, ...]
-    admission: AdmissionSettings = Field(exclude=True)
+    admission: AdmissionSettings
     has_gateway: bool
 
     @property
     def names(self) -> list[str]:
         """All names that clients can send as `model` when the server starts."""
         return [name for model in self.models for name in (*model.names, *model.adapter_names)]
+
+    def get_model(self, deployment: str) -> PlannedModel:
+        """Returns the model that a Serve deployment runs."""
+        [model] = (model for model in self.models if model.deployment == deployment)
+        return model
 
     def summarize(self) -> dict[str, Any]:
         """Returns the summary that `--dry-run` prints."""
@@ -216,9 +231,7 @@ def plan_server(
     for index, model in enumerate(plan.models):
         with _name_entry_in_errors(config, index, model.requested):
             sized = _split_replica(model, config, running, waits=waits)
-            version = compute_replica_version(sized.args, replica_admission, uses_all_cores=sized.uses_all_cores)
-            files = fingerprint_files(drop_server_options(sized.args))
-        planned = sized.replace({"version": version, "files": files, "deployed_at": now})
+            planned = _add_version(sized, replica_admission).replace({"deployed_at": now})
         models[index] = _add_history(planned, running, is_alone=len(entries) == 1)
     if not may_grow:
         nodes = find_nodes(config.cluster_address) if waits else nodes
@@ -302,6 +315,15 @@ def may_use_all_cores(args: ModelArgs, num_gpus: float, *, is_alone: bool) -> bo
     return is_alone and args.max_replicas == 1 and not num_gpus
 
 
+def _add_version(model: PlannedModel, admission: AdmissionSettings | None) -> PlannedModel:
+    """Returns the model with what identifies its files, all from one listing of them."""
+    args = model.args
+    with hold_models(map(open_model, list_models(args).values())):
+        version = compute_replica_version(args, admission, uses_all_cores=model.uses_all_cores)
+        files = fingerprint_files(drop_server_options(args))
+        return model.replace({"version": version, "files": files, "objects": list_objects(args)})
+
+
 def _add_history(model: PlannedModel, running: Sequence[PlannedModel], *, is_alone: bool) -> PlannedModel:
     """Returns the model with the version before it. If that's already running, it keeps its time and its history."""
     if is_alone and len(running) == 1:
@@ -311,7 +333,7 @@ def _add_history(model: PlannedModel, running: Sequence[PlannedModel], *, is_alo
     else:
         return model
     if old.files == model.files and has_same_settings(old.args, model.args):
-        return model.replace({"deployed_at": old.deployed_at, "previous": old.previous})
+        return model.replace({"deployed_at": old.deployed_at, "previous": old.previous, "is_restored": old.is_restored})
     return model.replace({"previous": old.retire()})
 
 

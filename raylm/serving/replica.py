@@ -47,6 +47,7 @@ from raylm.models.files.download import watch_hub_download
 from raylm.models.files.hub_snapshot import is_hub_id
 from raylm.models.files.opened import open_model
 from raylm.models.versions import explain_unknown_type
+from raylm.serving.announcements import announce_activity, announce_choices
 from raylm.serving.engine_args import build_vllm_argv, get_served_name
 from raylm.serving.ingress import add_admission
 from raylm.serving.lora.generation import add_adapter_end_tokens
@@ -55,11 +56,12 @@ from raylm.serving.middleware.admission import AdmissionSettings
 from raylm.serving.middleware.api_keys import KEY_VARIABLE, make_single_key
 from raylm.serving.middleware.asgi import App
 from raylm.serving.middleware.usage import UsageMiddleware, track_engine_requests
-from raylm.serving.plan import ServePlan
+from raylm.serving.plan import PlannedModel
+from raylm.serving.planned_files import fetch_planned_files
 from raylm.serving.processes import kill_group_at_exit
 from raylm.serving.proxy import make_private
 from raylm.serving.request_validation import add_request_validation
-from raylm.serving.status import announce_activity, announce_choices
+from raylm.serving.stored_plan import parse_plan
 from raylm.utils.activity import listen_to_activity, poll_activity, report_activity
 from raylm.utils.cores import count_cores
 
@@ -72,26 +74,34 @@ class Replica:
     """Holds the engine for the life of a Serve replica.
 
     Args:
-        admission: Admission control settings, or None behind a gateway.
-        adapters: `PlannedModel.adapters`. The replica fails to start if any was trained on another model. Adapters
-            added or re-exported since planning never block a restart.
-        plan: The whole server's plan, for `read_plan`. None outside of Serve.
+        deployment: The name of the deployment whose model it runs.
+        raylm_plan: The whole server's plan, from `dump_plan`.
     """
 
-    async def __init__(  # type: ignore[misc]  # Serve awaits it
-        self,
-        args: ModelArgs,
-        admission: AdmissionSettings | None,
-        adapters: Mapping[str, str] | None = None,
-        plan: ServePlan | None = None,
-    ) -> None:
-        """Starts the engine. Raises ServingError with vLLM's reason if it does not start."""
+    async def __init__(self, deployment: str, *, raylm_plan: str) -> None:  # type: ignore[misc]  # Serve awaits it
+        """Starts the engine, and tells the waiting command how that goes."""
+        self._stored_plan = raylm_plan
+        plan = parse_plan(raylm_plan)
+        model = plan.get_model(deployment)
+        with listen_to_activity(partial(announce_activity, plan)):
+            await self.start(model, None if plan.has_gateway else plan.admission)
+        model_config = self._engine.model_config
+        dtype = str(model_config.dtype).removeprefix("torch.")
+        announce_choices(plan, model.args, max_model_len=model_config.max_model_len, dtype=dtype)
+
+    async def start(self, model: PlannedModel, admission: AdmissionSettings | None) -> None:
+        """Starts the engine. `admission` is None behind a gateway.
+
+        Raises:
+            ServingError: The model's files aren't the planned ones, or vLLM doesn't start.
+        """
+        args = model.args
         node_key = os.environ.pop(KEY_VARIABLE, None)  # vLLM's own key check only covers /v1
         os.environ.pop("VLLM_CPU_KVCACHE_SPACE", None)  # it would override kv_cache_gib
         if args.adapter or args.adapters:  # vLLM's own routes would load any path that a client sends
             os.environ.pop("VLLM_ALLOW_RUNTIME_LORA_UPDATING", None)
         os.environ.setdefault("VLLM_WORKER_MULTIPROC_METHOD", "spawn")
-        if plan and any(model.args == args and model.uses_all_cores for model in plan.models):
+        if model.uses_all_cores:
             os.environ["OMP_NUM_THREADS"] = str(count_cores())  # the driver only knows its own node's cores
         if admission and node_key:
             admission = admission.with_fallback_key(make_single_key(node_key))
@@ -102,24 +112,20 @@ class Replica:
         if socket_path:  # a node that joined after Serve started doesn't have the folder yet
             with suppress(OSError):  # if raylm didn't start Serve, the folder may belong to another user
                 make_private(os.path.dirname(socket_path))
-        self._args = args
-        self._adapters = adapters or {}
-        self._plan = plan
+        self._adapters = model.adapters
         logger.debug("starting an engine for %s", args.model)
-        check_vllm(args.model, args.engine.get("revision"))
+        report_activity("checking the model's files")  # restarts the start timeout, now that there's a node
+        check_vllm(fetch_planned_files(model, weights=False).model, args.engine.get("revision"))
         shorten_socket_paths()
-        with listen_to_activity(lambda text: announce_activity(plan, text) if plan else None):
-            report_activity("importing vLLM")  # restarts the start timeout, now that there's a node
-            import_vllm()
-            report_activity("")
-            with watch_hub_download(args.model, args.engine.get("download_dir")), poll_activity(_describe_loading):
-                await self._start_engine(args)
-        if plan:
-            model_config = self._engine.model_config
-            dtype = str(model_config.dtype).removeprefix("torch.")
-            announce_choices(plan, args, max_model_len=model_config.max_model_len, dtype=dtype)
+        report_activity("importing vLLM")
+        import_vllm()
+        report_activity("")
+        self._args = fetch_planned_files(model, weights=True)
+        with watch_hub_download(args.model, args.engine.get("download_dir")), poll_activity(_describe_loading):
+            await self._start_engine(self._args, where=args.model)
+        fetch_planned_files(model, weights=False)  # a folder may have been replaced while the engine read it
 
-    async def _start_engine(self, args: ModelArgs) -> None:
+    async def _start_engine(self, args: ModelArgs, *, where: str) -> None:
         from raylm.models.files.weight_files import resolve_engine_folder  # imports PyTorch
 
         folder = resolve_engine_folder(args.model, args.engine)
@@ -131,12 +137,12 @@ class Replica:
         try:
             self._engine = await self._exit_stack.enter_async_context(open_engine(self._server_args))
             export_engine_metrics(self._engine)
-            await self._generate_one_token(args.model)
+            await self._generate_one_token(where)
         except Exception as error:
-            unknown = explain_unknown_type(args.model, open_model(folder, args.engine.get("revision")).config, error)
+            unknown = explain_unknown_type(where, open_model(folder, args.engine.get("revision")).config, error)
             # vLLM can raise any exception here, and the reason may be only in the log of the engine's own process.
             reason = unknown or find_start_error() or " ".join(str(error).split()) or repr(error)
-            raise ServingError(args.model, f"the engine did not start: {reason}") from error
+            raise ServingError(where, f"the engine did not start: {reason}") from error
 
     async def __serve_build_asgi_app__(self) -> FastAPI:
         """Returns vLLM's FastAPI app with our middleware. The engine stops at the end of the app's lifespan."""
@@ -200,9 +206,9 @@ class Replica:
                 if not math.isfinite(output.outputs[0].cumulative_logprob or 0):
                     raise explain_non_finite(model, dtype, "dtype=float32")
 
-    async def read_plan(self) -> ServePlan | None:
-        """Returns the ServePlan this replica was started with (running_plan.py)."""
-        return self._plan
+    async def read_plan(self) -> str:
+        """Returns the plan that this replica was started with (running_plan.py)."""
+        return self._stored_plan
 
     async def check_health(self) -> None:
         """Exits the process if the engine is dead, so that Serve replaces the replica."""

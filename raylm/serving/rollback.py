@@ -16,8 +16,15 @@ _COMMAND = "raylm deploy --rollback"
 _DEPLOY_INSTEAD = "Nothing was changed. To serve a model as it is now, deploy it by its path."
 
 
+def is_rolled_back(plan: ServePlan) -> bool:
+    """Returns whether a rollback was the latest change to a plan's models."""
+    return any(model.is_restored for model in _list_latest(plan))
+
+
 def plan_rollback(running: Sequence[ServePlan], *, time: float) -> ServePlan:
     """Returns the plan that takes back the latest upgrade. Models that it didn't touch stay as they are.
+
+    If a rollback has already done so or is under way, returns that plan, so repeating the command is safe.
 
     Args:
         running: The result of `read_running_plans`.
@@ -26,12 +33,13 @@ def plan_rollback(running: Sequence[ServePlan], *, time: float) -> ServePlan:
     Raises:
         ServingError: There's no earlier version, its files have changed, or an upgrade is unfinished.
     """
-    plan, *incoming = running
-    if any(other != plan for other in incoming):
+    plan = running[-1]
+    if is_rolled_back(plan):
+        return plan
+    if len(running) > 1:
         remedy = "Wait for it to finish, or deploy the model that you want by its path."
         raise ServingError(_COMMAND, "can't take back an upgrade that's still in progress.", remedy)
-    latest_time = max(model.deployed_at or 0 for model in plan.models)
-    latest = [model for model in plan.models if (model.deployed_at or 0) == latest_time]
+    latest = _list_latest(plan)
     if not any(model.previous for model in latest):
         names = join_names(model.names[0] for model in latest)
         raise ServingError(_COMMAND, f"knows no earlier version of {names}.", _DEPLOY_INSTEAD)
@@ -40,6 +48,11 @@ def plan_rollback(running: Sequence[ServePlan], *, time: float) -> ServePlan:
         for model in plan.models
     ]
     return plan.replace({"models": tuple(models)})
+
+
+def _list_latest(plan: ServePlan) -> list[PlannedModel]:
+    latest_time = max(model.deployed_at or 0 for model in plan.models)
+    return [model for model in plan.models if (model.deployed_at or 0) == latest_time]
 
 
 def _restore(model: PlannedModel, earlier: ModelVersion, plan: ServePlan, time: float) -> PlannedModel:
@@ -55,6 +68,7 @@ def _restore(model: PlannedModel, earlier: ModelVersion, plan: ServePlan, time: 
             "files": files,
             "deployed_at": time,
             "previous": model.retire(),
+            "is_restored": True,
             "uses_all_cores": uses_all_cores,
             "version": compute_replica_version(args, admission, uses_all_cores=uses_all_cores),
         }

@@ -17,6 +17,7 @@ from raylm.engines.vllm_engine import check_vllm
 from raylm.errors import ServingError, join_names
 from raylm.models.files.export_record import find_record
 from raylm.models.files.opened import open_model
+from raylm.serving.announcements import log_choices
 from raylm.serving.application import build_application, is_autoscaled
 from raylm.serving.checks import check_port
 from raylm.serving.engine_args import is_pooling
@@ -27,16 +28,8 @@ from raylm.serving.plan import ServePlan, plan_server, split_models
 from raylm.serving.processes import ChildProcesses, clean_up_processes
 from raylm.serving.proxy import run_proxy
 from raylm.serving.running_plan import find_target_plan
-from raylm.serving.status import (
-    OWN_APPLICATION_REMEDY,
-    describe_loading,
-    find_application,
-    hide_serve_log,
-    is_ready,
-    log_choices,
-    submit_application,
-    wait_for_application,
-)
+from raylm.serving.startup import describe_loading, submit_application, wait_for_application
+from raylm.serving.status import OWN_APPLICATION_REMEDY, find_application, hide_serve_log, is_ready
 from raylm.utils.display import ReadableResult
 from raylm.utils.formatting import quote_argument
 from raylm.utils.silence import log_when_silent

@@ -11,6 +11,8 @@ from collections.abc import Mapping
 from raylm.config.placement import ActorPlacementConfig
 from raylm.config.serving import ModelArgs
 from raylm.errors import RaylmError
+from raylm.models.files.download import drop_documents
+from raylm.models.files.opened import BucketFiles, open_model
 from raylm.runs.fingerprint import UNKNOWN, Model, fingerprint_content, fingerprint_engine_files
 
 SCALING_SETTINGS = {"num_replicas", "target_ongoing_requests", "downscale_delay_s", "graceful_shutdown_timeout_s"}
@@ -55,10 +57,21 @@ def fingerprint_files(args: ModelArgs) -> dict[str, str]:
     Raises:
         RaylmError: A model or a code file can't be read.
     """
-    files = {"model": fingerprint_content(Model(args.model, args.engine.get("revision")))}
-    if args.speculation and args.speculation.model:
-        files["speculation.model"] = fingerprint_content(Model(args.speculation.model))
+    revisions = {"model": args.engine.get("revision")}
+    files = {key: fingerprint_content(Model(path, revisions.get(key))) for key, path in list_models(args).items()}
     return files | {f"engine.{key}": value for key, value in fingerprint_engine_files(args.engine).items()}
+
+
+def list_models(args: ModelArgs) -> dict[str, str]:
+    """Returns setting -> folder, URI or Hub ID, for the model and its draft model."""
+    draft = args.speculation and args.speculation.model
+    return {"model": args.model} | ({"speculation.model": draft} if draft else {})
+
+
+def list_objects(args: ModelArgs) -> dict[str, dict[str, str]]:
+    """Returns URI -> its objects' versions, for the models that are in a bucket."""
+    models = map(open_model, list_models(args).values())
+    return {model.location: drop_documents(model.versions) for model in models if isinstance(model, BucketFiles)}
 
 
 def add_adapter_fingerprint(files: Mapping[str, str], args: ModelArgs) -> dict[str, str]:

@@ -118,5 +118,8 @@ CHANGES: list[Change] = [
     Widened("evaluation report", "answers.*.breakdown.kind"),
     Widened("run evaluation", "datasets.*.answers.*.breakdown.kind"),
     Added("near duplicates", "*.*.*.has_corrections", was=False),
+    Added("serve plan", "models.*.objects", was={}),
+    Added("serve plan", "models.*.previous.objects", was={}),
+    Added("serve plan", "models.*.is_restored", was=False),
 ]
 """An entry's `kind` is the name of a `Stored` type, or `settings` for training settings wherever they're stored."""

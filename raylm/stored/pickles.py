@@ -1,4 +1,4 @@
-"""Reads a server's plan as plain data from the pickle that Ray Serve keeps, whichever release wrote it.
+"""Reads a server's plan as plain data from the pickle in which releases up to 0.10 gave it to Ray Serve.
 
 None of raylm's classes is imported, so they may have moved or changed since.
 """
@@ -14,8 +14,7 @@ _SLOTS = {
     "EngineNeeds": ("models", "gpu_memory_utilization", "kv_cache_memory_bytes"),
     "ModelFootprint": ("weight_bytes", "caches", "num_parts"),
 }
-"""Fields of the dataclasses with `slots=True`, whose pickles have no names. Never edit these. If you change such a
-class, remove its `slots=True`, so that its pickles name their fields from then on."""
+"""Fields of the dataclasses with `slots=True`, whose pickles have no names. Never edit these."""
 _GIVEN_ONLY = ("config", "requested")
 """Keys that stand for what the user asked for. Their defaults are left out, so that an upgrade follows new defaults."""
 

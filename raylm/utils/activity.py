@@ -1,7 +1,7 @@
 """Lets slow work in any layer, such as downloading or quantizing a model, say how far it has come.
 
 Whoever owns the progress line listens: a training worker forwards the reports to events.jsonl (console/worker_log.py),
-and a Serve replica to the command that's waiting for it (serving/status.py).
+and a Serve replica to the command that's waiting for it (serving/announcements.py).
 """
 
 import threading

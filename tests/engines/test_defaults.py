@@ -76,12 +76,14 @@ def test_an_engine_does_not_inherit_the_allocator_of_the_worker_that_starts_it(r
 
 REPLICA = """
 import asyncio, sys
-from raylm.config.serving import ModelArgs
+from raylm.config.serving import ServeConfig
+from raylm.serving.plan import plan_server
 from raylm.serving.replica import Replica
 
 async def main():
     replica = Replica.__new__(Replica)
-    await replica.__init__(ModelArgs(model=sys.argv[1], kv_cache_gib=2**-10, dtype="float32"), None)
+    [model] = plan_server(ServeConfig(model=sys.argv[1], kv_cache_gib=2**-10, dtype="float32")).models
+    await replica.start(model, None)
     print("CONTEXT", replica._engine.model_config.max_model_len)
     await replica._exit_stack.aclose()
 

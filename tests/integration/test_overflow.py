@@ -131,12 +131,13 @@ async def generate(model):
     list(load_backend(config).generate([Request("hi", config.sampling)]))
 
 async def serve(model):
-    from raylm.config.serving import ModelArgs
+    from raylm.serving.plan import plan_server
     from raylm.serving.replica import Replica
 
     replica = Replica.__new__(Replica)
+    [planned] = plan_server(raylm.ServeConfig(model=model, kv_cache_gib=0.1, dtype="float16")).models
     try:
-        await replica.__init__(ModelArgs(model=model, kv_cache_gib=0.1, dtype="float16"), None)
+        await replica.start(planned, None)
     finally:
         await replica._exit_stack.aclose()
 

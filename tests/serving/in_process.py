@@ -152,7 +152,7 @@ def serve_in_process(plan: ServePlan, **node_variables: str) -> Iterator[LocalSe
         log = Path(folder, "access.log")
         patch.setattr("raylm.serving.ingress.open_replica_access_log", lambda: open_access_log(log))
         patch.setattr("raylm.serving.replica.kill_group_at_exit", lambda: None)  # the group is pytest's
-        patch.setattr("raylm.serving.status.write_to_cluster", lambda *_: None)
+        patch.setattr("raylm.serving.announcements.write_to_cluster", lambda *_: None)
         patch.setattr("raylm.serving.gateway.ingress.are_engines_up", mock.AsyncMock(return_value=True))
         try:
             with TestClient(app, base_url="http://127.0.0.1") as client:

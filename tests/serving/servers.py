@@ -150,7 +150,7 @@ async def main():
     plan = plan_server(config)
     ingress.open_replica_access_log = lambda: open_access_log(Path(sys.argv[1]))  # Serve has the folder
     own = replica.Replica.__new__(replica.Replica)
-    await own.__init__(plan.models[0].args, plan.admission, plan.models[0].adapters)
+    await own.start(plan.models[0], plan.admission)
     app = await own.__serve_build_asgi_app__()
     await uvicorn.Server(uvicorn.Config(app, port=config.port, log_level="warning")).serve()
 

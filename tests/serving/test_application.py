@@ -9,6 +9,7 @@ import pytest
 from raylm.cluster.placement import Node
 from raylm.serving import build_app
 from raylm.serving.application import build_application, is_autoscaled, make_surge_options
+from raylm.serving.stored_plan import parse_plan
 from tests.serving.in_process import list_deployments, make_plan
 
 
@@ -36,8 +37,8 @@ def test_a_cpu_replica_gets_its_threads_and_the_request_restrictions() -> None:
     assert (variables["OMP_NUM_THREADS"], variables["VLLM_MEDIA_URL_ALLOW_REDIRECTS"]) == ("3", "0")
 
 
-@pytest.mark.parametrize(("minimum", "initial"), [(0, 1), (2, 2)])
-def test_a_range_of_replicas_autoscales(minimum: int, initial: int) -> None:
+@pytest.mark.parametrize(("minimum", "initial"), [(0, 1), (2, None)])
+def test_a_range_of_replicas_autoscales(minimum: int, initial: int | None) -> None:
     engine = build(model="m", num_replicas=[minimum, 5], target_ongoing_requests=7, downscale_delay_s=11)["engine"]
     scaling = engine._deployment_config.autoscaling_config
     assert (scaling.min_replicas, scaling.initial_replicas, scaling.max_replicas) == (minimum, initial, 5)
@@ -98,10 +99,9 @@ def test_deployments_get_the_limits_the_adapters_and_the_plan(
         {"model": str(served_model_dir), "adapters": str(adapter_root), "gateway": gateway, "limits.max_concurrent": 3}
     )
     deployments = list(list_deployments(build_application(plan)).values())
-    assert plan.admission in deployments[0].init_args
-    args, *_, adapters = deployments[-1].init_args
-    assert (args.max_lora_rank, sorted(adapters)) == (16, ["one", "two"])
-    assert all(deployment.init_kwargs == {"plan": plan} for deployment in deployments)
+    assert [parse_plan(deployment.init_kwargs["raylm_plan"]) for deployment in deployments] == [plan] * len(deployments)
+    model = plan.get_model(*deployments[-1].init_args)
+    assert (model.args.max_lora_rank, sorted(model.adapters)) == (16, ["one", "two"])
 
 
 @pytest.mark.parametrize(

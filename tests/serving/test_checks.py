@@ -24,7 +24,7 @@ from raylm.serving.gateway.forward import EngineReplica
 from raylm.serving.plan import ServePlan, plan_server
 from raylm.serving.processes import _wait_for_exit, clean_up_processes
 from raylm.serving.proxy import choose_proxy, make_controller_environment, make_private, start_proxy
-from raylm.serving.status import extract_failure_reason
+from raylm.serving.startup import extract_failure_reason
 from tests.support.ports import free_port
 from tests.support.processes import is_running
 

@@ -8,6 +8,7 @@ import subprocess
 import sys
 from contextlib import nullcontext
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 from unittest import mock
 
@@ -18,7 +19,7 @@ from raylm.cluster.placement import NODE_GROUP, Node
 from raylm.config.load import load_config
 from raylm.config.serving import ServeConfig
 from raylm.errors import ClusterError, ServingError
-from raylm.serving import deploy
+from raylm.serving import deploy, switch
 from raylm.serving.deploy import (
     delete_deployment,
     deploy_app,
@@ -26,6 +27,7 @@ from raylm.serving.deploy import (
 from raylm.serving.locks import hold_application_lock
 from raylm.serving.plan import ServePlan, plan_server
 from raylm.serving.proxy import HttpProxy
+from raylm.serving.stored_plan import parse_plan
 from tests.serving.in_process import list_deployments
 from tests.serving.lora.support import build_adapter
 
@@ -129,6 +131,7 @@ def test_a_cluster_that_has_no_gpu_yet_needs_a_choice(served_model_dir: Path) ->
         assert plan_server(ServeConfig(model=str(served_model_dir), num_gpus=count), nodes).models[0].num_gpus == count
 
 
+RUNNING = SimpleNamespace(status="HEALTHY", replica_states={"RUNNING": 1})
 MODELS = [{"model": "a"}, {"model": "b"}]
 
 
@@ -143,13 +146,16 @@ def cluster(monkeypatch: pytest.MonkeyPatch) -> mock.Mock:
         "find_nodes": [Node({"CPU": 8})],
         "read_running_plans": [plan(models=MODELS)],
         "read_running_options": {name: {"version": "old"} for name in ("gateway", "engine-a", "engine-b")},
+        "list_deployment_states": {name: RUNNING for name in ("gateway", "engine-a", "engine-b")},
+        "find_target_plan": None,
         "start_proxy": HttpProxy("127.0.0.1", 8000, "running", has_tls=False),
         **dict.fromkeys(("submit_application", "wait_for_application", "claim_application", "log_choices")),
         **dict.fromkeys(("check_other_applications", "describe_application", "_describe_running")),
     }
     for name, result in results.items():
         getattr(cluster, name).return_value = result
-        monkeypatch.setattr(deploy, name, getattr(cluster, name))
+        monkeypatch.setattr(deploy if hasattr(deploy, name) else switch, name, getattr(cluster, name))
+    monkeypatch.setattr(switch, "describe_application", cluster.describe_application)
     monkeypatch.setattr("raylm.serving.plan.find_nodes", lambda _: [Node({"CPU": 8})])
     return cluster
 
@@ -212,7 +218,9 @@ def test_a_failed_upgrade_restores_the_running_replicas(cluster: mock.Mock, erro
 
 def test_a_failed_upgrade_or_rollback_keeps_the_version_before(cluster: mock.Mock) -> None:
     def read_submitted() -> ServePlan:
-        return list_deployments(cluster.submit_application.call_args.args[0])["engine-a"].init_kwargs["plan"]
+        return parse_plan(
+            list_deployments(cluster.submit_application.call_args.args[0])["engine-a"].init_kwargs["raylm_plan"]
+        )
 
     deploy_app(load_config(ServeConfig, {"models": MODELS, "engine.seed": 1}))
     upgraded = read_submitted()

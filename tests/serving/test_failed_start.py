@@ -8,12 +8,14 @@ from tests.support.vllm_programs import VllmPrograms
 
 REPLICA = """
 import asyncio, sys
-from raylm.config.serving import ModelArgs
+from raylm.config.serving import ServeConfig
+from raylm.serving.plan import plan_server
 from raylm.serving.replica import Replica
 from raylm.errors import ServingError
 
+[model] = plan_server(ServeConfig(model=sys.argv[1], kv_cache_gib=1e-6)).models
 try:
-    asyncio.run(Replica.__new__(Replica).__init__(ModelArgs(model=sys.argv[1], kv_cache_gib=1e-6), None))
+    asyncio.run(Replica.__new__(Replica).start(model, None))
 except ServingError as error:
     print("REASON", error)
 """

@@ -1,6 +1,5 @@
 """What a plan remembers of the version before, and what a rollback restores. test_next_version.py uses real servers."""
 
-import pickle
 import shutil
 from pathlib import Path
 from typing import Any
@@ -15,9 +14,8 @@ from raylm.models.files.export_record import ExportRecord
 from raylm.serving.deploy import _describe_version
 from raylm.serving.plan import ServePlan, plan_server
 from raylm.serving.rollback import plan_rollback
-from raylm.serving.running_plan import SERVE_PLAN
+from raylm.serving.stored_plan import dump_plan, parse_plan
 from raylm.serving.upgrade import check_upgrade
-from raylm.stored.pickles import read_pickle
 from tests.serving.in_process import serve_in_process
 
 LATER = 4e9
@@ -35,7 +33,7 @@ def folder(served_model_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPat
 
 
 def store(plan: ServePlan) -> ServePlan:
-    return SERVE_PLAN.parse(read_pickle(pickle.dumps(plan)))
+    return parse_plan(dump_plan(plan))
 
 
 def deploy(running: ServePlan | None, command: str | dict[str, str]) -> ServePlan:
@@ -105,14 +103,17 @@ def test_a_rollback_restores_the_model_and_its_defaults_behind_todays_keys_and_l
     assert (list_steps(again), again.models[0].deployed_at) == ([(10, 20)], LATER)
 
 
-def test_a_second_rollback_undoes_the_first() -> None:
+def test_a_repeated_rollback_never_brings_the_rejected_version_back() -> None:
     second = deploy(deploy(None, "v1"), "v2")
-    assert roll_back(roll_back(second)).models[0].version == second.models[0].version
+    restored = roll_back(second)
+    assert roll_back(restored) == plan_rollback([second, restored], time=LATER) == restored
+    assert list_steps(roll_back(deploy(restored, "v1 api_key_file=new.key num_replicas=2"))) == [(10, 20)]
+    assert list_steps(roll_back(deploy(restored, "v2"))) == [(10, 20)]
 
 
 def test_a_plan_with_a_history_holds_no_key() -> None:
     second = deploy(deploy(None, "v1 api_key_file=old.key"), "v2 api_key_file=new.key")
-    assert b"s3cret" not in pickle.dumps(second)
+    assert "s3cret" not in dump_plan(second)
 
 
 def test_only_the_latest_upgrade_of_several_models_is_taken_back() -> None:

@@ -16,20 +16,22 @@ from raylm.config.load import load_config
 from raylm.config.serving import DEFAULT_APP_NAME, ServeArgs, ServeConfig
 from raylm.errors import ServingError
 from raylm.serving import build_app, running_plan
+from raylm.serving.announcements import announce_activity
 from raylm.serving.application import _make_model_deployment, build_application, plan_for_serve
 from raylm.serving.deploy import (
-    _replace_application,
     delete_deployment,
     deploy_app,
     list_deployments,
     plan_deployment,
 )
 from raylm.serving.locks import claim_application
-from raylm.serving.plan import ServePlan, plan_server
+from raylm.serving.plan import plan_server
 from raylm.serving.proxy import run_proxy
 from raylm.serving.running_plan import read_running_options, read_running_plans
 from raylm.serving.server import _is_replaced, plan_endpoint
-from raylm.serving.status import announce_activity, submit_application, wait_for_application
+from raylm.serving.startup import submit_application, wait_for_application
+from raylm.serving.stored_plan import dump_plan, parse_plan
+from raylm.serving.switch import replace_application
 from tests.serving.in_process import make_plan
 from tests.support.ports import free_port
 from tests.support.waiting import wait_until
@@ -94,18 +96,18 @@ def test_after_a_failed_upgrade_the_serving_replicas_count(url: str, served_mode
     class Keyed:
         """A replica without an engine, which starts only with a key."""
 
-        def __init__(self, plan: ServePlan) -> None:
-            assert plan.admission.keys
-            self._plan = plan
+        def __init__(self, raylm_plan: str) -> None:
+            assert parse_plan(raylm_plan).admission.keys
+            self._plan = raylm_plan
 
-        def read_plan(self) -> ServePlan:
+        def read_plan(self) -> str:
             return self._plan
 
     open_server = ServeConfig(model=str(served_model_dir))
     keyed = open_server.replace({"api_key_file": key_file})
     for config, status in ((keyed, "RUNNING"), (open_server, "DEPLOY_FAILED")):
         plan = plan_server(config)
-        start(_make_model_deployment(Keyed, plan.models[0]).bind(plan=plan), status)
+        start(_make_model_deployment(Keyed, plan.models[0]).bind(raylm_plan=dump_plan(plan)), status)
         with pytest.raises(ServingError, match="its API keys"):
             plan_deployment(open_server)
 
@@ -123,7 +125,7 @@ def test_a_failed_upgrade_restores_what_another_program_has_deployed(url: str, s
     with pytest.raises(ServingError, match="its API key"):
         plan_deployment(config)
     with pytest.raises(ServingError, match="start_timeout_s"):
-        _replace_application(plan_server(config.replace({"num_cpus": 98}), may_grow=True), previous, lambda _: None)
+        replace_application(plan_server(config.replace({"num_cpus": 98}), may_grow=True), previous, lambda _: None)
     wait_until(lambda: read_running_options(previous) == before, "Serve has the previous options", interval_s=0.2)
 
 
@@ -155,7 +157,7 @@ def test_the_start_times_out_only_once_progress_stalls(served_model_dir: Path, m
         announce_activity(plan, f"{min(minutes, 30)} GiB")
 
     clock = SimpleNamespace(monotonic=lambda: 60 * minutes, sleep=download_for_a_minute)
-    monkeypatch.setattr("raylm.serving.status.time", clock)
+    monkeypatch.setattr("raylm.serving.startup.time", clock)
     monkeypatch.setattr("raylm.cluster.waiting.time", clock)
     with pytest.raises(ServingError, match="start_timeout_s"):
         wait_for_application(plan, "")
@@ -230,13 +232,15 @@ def test_each_part_of_a_running_plan_comes_from_the_deployment_that_has_it(monke
         "engine-m": DeploymentTarget({}, {"version": "3"}),
     }
     deployments = {
-        "gateway": SimpleNamespace(status="HEALTHY", replica_states={"RUNNING": 1}),
-        "engine-m": SimpleNamespace(status="UPDATING", replica_states={"RUNNING": 2}),
+        "gateway": SimpleNamespace(status="HEALTHY", status_trigger="", replica_states={"RUNNING": 1}),
+        "engine-m": SimpleNamespace(status="UPDATING", status_trigger="", replica_states={"RUNNING": 2}),
     }
     applications = {"mine": SimpleNamespace(status="DEPLOYING", deployments=deployments)}
-    monkeypatch.setattr(running_plan, "find_application", applications.get)
+    monkeypatch.setattr("raylm.serving.status.list_applications", lambda: applications)
     monkeypatch.setattr(running_plan, "read_deployment_target", lambda name, _: targets[name])
-    monkeypatch.setattr(running_plan, "read_pickled_kwargs", lambda name, _: pickle.dumps({"plan": plans[name]}))
+    monkeypatch.setattr(
+        running_plan, "read_pickled_kwargs", lambda name, _: pickle.dumps({"raylm_plan": dump_plan(plans[name])})
+    )
     monkeypatch.setattr(running_plan, "list_route_prefixes", lambda: {"mine": "/team"})
     monkeypatch.setattr(running_plan, "_read_from_replicas", lambda *_: [third, second])
     serving, starting = running_plan.read_running_plans("mine")

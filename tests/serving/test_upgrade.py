@@ -1,6 +1,5 @@
 """An upgrade removes nothing from a running server that its command does not drop."""
 
-import pickle
 import shlex
 from collections.abc import Iterator
 from pathlib import Path
@@ -18,9 +17,9 @@ from raylm.config.serving import ServeConfig
 from raylm.errors import ServingError
 from raylm.serving.application import build_application, make_surge_options
 from raylm.serving.plan import ServePlan, plan_server
-from raylm.serving.running_plan import SERVE_PLAN, _add_key_from_environment
+from raylm.serving.running_plan import _add_key_from_environment
+from raylm.serving.stored_plan import dump_plan, parse_plan
 from raylm.serving.upgrade import check_upgrade
-from raylm.stored.pickles import read_pickle
 from tests.serving.lora.support import build_adapter
 
 EVERYTHING = (
@@ -223,4 +222,4 @@ def test_keeping_a_nested_setting_does_not_undo_a_change_next_to_it() -> None:
 
 def test_the_running_plan_reads_back_whole() -> None:
     plan = plan_of(f"a {EVERYTHING}")
-    assert SERVE_PLAN.parse(read_pickle(pickle.dumps(plan))) == plan
+    assert parse_plan(dump_plan(plan)) == plan

@@ -1,7 +1,6 @@
 """The plans of servers that earlier releases deployed (write_plans.py) still read, and can be upgraded and restored."""
 
 import hashlib
-import pickle
 from pathlib import Path
 
 import pytest
@@ -13,7 +12,7 @@ from raylm.errors import ServingError
 from raylm.serving.application import build_application
 from raylm.serving.plan import PlannedModel, ServePlan, plan_server
 from raylm.serving.rollback import plan_rollback
-from raylm.serving.running_plan import SERVE_PLAN
+from raylm.serving.stored_plan import SERVE_PLAN, dump_plan, parse_plan
 from raylm.serving.upgrade import check_upgrade
 from raylm.stored import reader
 from raylm.stored.edits import Added, Removed, Renamed
@@ -104,4 +103,4 @@ def test_an_old_plan_follows_a_later_releases_changes(monkeypatch):
 @pytest.mark.parametrize("shape", ["direct", "gateway"])
 def test_todays_plan_reads_back_whole(shape, served_model_dir, tmp_path):
     plan = make_plan(shape, str(served_model_dir), tmp_path / "keys.yaml")
-    assert SERVE_PLAN.parse(read_pickle(pickle.dumps(plan))) == plan
+    assert parse_plan(dump_plan(plan)) == plan

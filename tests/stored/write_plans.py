@@ -7,13 +7,12 @@ import sys
 import tempfile
 from pathlib import Path
 
-from ray import cloudpickle
-
 from raylm.cluster.placement import Node
 from raylm.config.load import load_config
 from raylm.config.serving import ServeConfig
 from raylm.engines.tensor_parallel import EngineNeeds, ModelFootprint, Split
 from raylm.serving.plan import plan_server
+from raylm.serving.stored_plan import dump_plan
 from raylm.version import __version__
 
 SPLIT = Split(2, EngineNeeds((ModelFootprint(1000, ((4, 64),), 8),), 0.5, 7))
@@ -43,4 +42,4 @@ if __name__ == "__main__":
     for shape in ("direct", "gateway"):
         with tempfile.TemporaryDirectory() as folder:
             plan = make_plan(shape, sys.argv[1], Path(folder, "keys.yaml"))
-        Path(sys.argv[2], f"plan-{__version__}-{shape}.pickle").write_bytes(cloudpickle.dumps({"plan": plan}))
+        Path(sys.argv[2], f"plan-{__version__}-{shape}.json").write_text(dump_plan(plan))

@@ -114,5 +114,10 @@ def _download_file(source: RemotePath, folder: Path, name: str, version: str) ->
 
 
 def digest_versions(versions: dict[str, str]) -> str:
-    """Returns a digest of file names and their versions."""
-    return hashlib.sha256(json.dumps(versions, sort_keys=True).encode()).hexdigest()[:16]
+    """Returns a digest of file names and their versions, without the documents."""
+    return hashlib.sha256(json.dumps(drop_documents(versions), sort_keys=True).encode()).hexdigest()[:16]
+
+
+def drop_documents(versions: dict[str, str]) -> dict[str, str]:
+    """Leaves out files such as the model card, which an evaluation rewrites without changing the model."""
+    return {name: version for name, version in versions.items() if not name.endswith(".md")}

@@ -171,15 +171,22 @@ class ModelFiles:
 class BucketFiles(ModelFiles):
     """A model in object storage, as it was when its objects were first listed."""
 
+    @classmethod
+    def reopen(cls, location: str, versions: dict[str, str]) -> "BucketFiles":
+        """Returns a model that has passed its check, as it was when it had these `versions`. Makes no request."""
+        model = cls(location)
+        vars(model).update(versions=versions, _has_weights=True)
+        return model
+
     @property
     def version(self) -> str:
-        return digest_versions({name: version for name, version in self._versions.items() if not name.endswith(".md")})
+        return digest_versions(self.versions)
 
     def fetch(self, *, weights: bool = False) -> Path:
-        return download_objects(open_model_uri(self.location), self._versions, weights=weights)
+        return download_objects(open_model_uri(self.location), self.versions, weights=weights)
 
     def list_safetensors(self) -> list[AnyPath]:
-        names = sorted(name for name in self._versions if name.endswith(".safetensors") and "/" not in name)
+        names = sorted(name for name in self.versions if name.endswith(".safetensors") and "/" not in name)
         return list(map(self._locate, names))
 
     def _locate(self, name: str) -> AnyPath:
@@ -187,7 +194,8 @@ class BucketFiles(ModelFiles):
         return copy if copy.is_file() else open_model_uri(self.location) / name
 
     @cached_property
-    def _versions(self) -> dict[str, str]:
+    def versions(self) -> dict[str, str]:
+        """Each object's name -> a text that changes when it's replaced."""
         versions = open_model_uri(self.location).list_versions(DOWNLOADED, SUBFOLDER)
         if versions.keys().isdisjoint(MODEL_CONFIGS) or not any(name.endswith(".safetensors") for name in versions):
             self.check(needs_weights=False)  # it explains what's missing

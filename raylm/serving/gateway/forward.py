@@ -5,12 +5,10 @@ sends while the previous list is in transit go into one list. The first message 
 """
 
 import asyncio
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator
 from typing import TYPE_CHECKING, TypedDict
 
-from raylm.config.serving import ModelArgs
 from raylm.serving.middleware.asgi import DISCONNECT, KEY_NAME, App, Message, Scope, Send
-from raylm.serving.plan import ServePlan
 from raylm.serving.replica import Replica
 
 if TYPE_CHECKING:
@@ -74,14 +72,12 @@ async def stream_app_messages(app: App, request: ForwardedRequest) -> AsyncItera
 class EngineReplica(Replica):
     """A replica behind a gateway. Clients cannot reach it directly, so the gateway can check keys and limits."""
 
-    async def __init__(  # type: ignore[misc]  # Serve awaits it
-        self, args: ModelArgs, adapters: Mapping[str, str] | None = None, plan: ServePlan | None = None
-    ) -> None:
+    async def __init__(self, deployment: str, *, raylm_plan: str) -> None:  # type: ignore[misc]  # Serve awaits it
         """Starts the engine and the app. Raises ServingError with vLLM's reason if the engine does not start."""
         from uvicorn import Config
         from uvicorn.lifespan.on import LifespanOn
 
-        await super().__init__(args, None, adapters, plan)
+        await super().__init__(deployment, raylm_plan=raylm_plan)
         self._app = await self.__serve_build_asgi_app__()
         self._lifespan = LifespanOn(Config(self._app, lifespan="on", log_config=None))
         await self._lifespan.startup()

@@ -37,7 +37,6 @@ from raylm.serving.middleware.asgi import (
     run_while_connected,
     send_json,
 )
-from raylm.serving.plan import ServePlan
 from raylm.utils.ttl_cache import TtlCache
 
 if TYPE_CHECKING:
@@ -84,10 +83,10 @@ class Gateway:
         routes: list[EngineRoute],
         engines: Mapping[str, "DeploymentHandle"],
         admission: AdmissionSettings,
-        plan: ServePlan | None = None,
+        raylm_plan: str = "",
     ) -> None:
         """Waits until every engine is ready. Meanwhile, any previous gateway keeps serving."""
-        self._plan = plan
+        self._stored_plan = raylm_plan
         node_key = os.environ.get(KEY_VARIABLE)
         if node_key:
             admission = admission.with_fallback_key(make_single_key(node_key))
@@ -96,9 +95,9 @@ class Gateway:
         while not await are_engines_up(routes):
             await asyncio.sleep(_POLL_S)
 
-    async def read_plan(self) -> ServePlan | None:
-        """Returns the ServePlan this replica was started with (serving/running_plan.py)."""
-        return self._plan
+    async def read_plan(self) -> str:
+        """Returns the plan that this replica was started with (serving/running_plan.py)."""
+        return self._stored_plan
 
     async def __serve_build_asgi_app__(self) -> App:
         """Returns the gateway's app behind admission control."""

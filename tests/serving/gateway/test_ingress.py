@@ -22,6 +22,7 @@ from raylm.serving.middleware import access_log
 from raylm.serving.middleware.admission import AdmissionMiddleware, AdmissionSettings
 from raylm.serving.middleware.api_keys import ApiKey, hash_key
 from raylm.serving.middleware.usage import UsageMiddleware, track_engine_requests
+from raylm.serving.stored_plan import parse_plan
 from tests.serving.in_process import LocalServer, make_plan, serve_in_process
 from tests.serving.middleware.vllm_support import Engine
 from tests.support.waiting import run_in_virtual_time
@@ -381,5 +382,5 @@ def test_each_engine_has_its_own_models_settings(local: LocalServer) -> None:
 
 
 def test_every_replica_can_tell_an_upgrade_what_runs(local: LocalServer) -> None:
-    plans = [asyncio.run(replica.read_plan()) for replica in local.deployments.values()]
+    plans = [parse_plan(asyncio.run(replica.read_plan())) for replica in local.deployments.values()]
     assert [plan.names for plan in plans] == [["a", "a:v1", "b", "c"]] * 3

@@ -6,7 +6,7 @@ from unittest import mock
 import pytest
 
 from raylm.errors import ClusterError, ServingError
-from raylm.serving import status
+from raylm.serving import startup, status
 from raylm.serving.application import build_application
 from raylm.utils.activity import listen_to_activity
 from tests.serving.in_process import make_plan
@@ -16,7 +16,7 @@ from tests.serving.in_process import make_plan
 def pauses(monkeypatch: pytest.MonkeyPatch) -> list[float]:
     """The pauses of a wait, which only move its clock."""
     slept: list[float] = []
-    monkeypatch.setattr(status, "time", SimpleNamespace(sleep=slept.append))
+    monkeypatch.setattr(startup, "time", SimpleNamespace(sleep=slept.append))
     monkeypatch.setattr("raylm.cluster.waiting.time", SimpleNamespace(monotonic=lambda: sum(slept)))
     return slept
 
@@ -24,7 +24,7 @@ def pauses(monkeypatch: pytest.MonkeyPatch) -> list[float]:
 def test_an_application_is_submitted_under_its_name_and_prefix() -> None:
     plan = make_plan({"model": "m", "app_name": "mine", "route_prefix": "/team"})
     with mock.patch("ray.serve.run_many") as run_many:
-        status.submit_application(build_application(plan), plan.config)
+        startup.submit_application(build_application(plan), plan.config)
     [target] = run_many.call_args.args[0]
     assert (target.name, target.route_prefix) == ("mine", "/team")
 
@@ -38,10 +38,10 @@ def test_a_start_is_given_up_when_it_fails_or_stalls_for_the_timeout(
 ) -> None:
     applications = {"mine": SimpleNamespace(status=state, message="", deployments={})}
     monkeypatch.setattr(status, "list_applications", lambda: applications)
-    monkeypatch.setattr(status, "read_from_cluster", lambda _: b"%d" % min(sum(pauses), progress_s))
-    monkeypatch.setattr(status, "is_ready", lambda _: responds)
+    monkeypatch.setattr(startup, "read_activity", lambda _: str(int(min(sum(pauses), progress_s))))
+    monkeypatch.setattr(startup, "is_ready", lambda _: responds)
     with pytest.raises(ServingError):
-        status.wait_for_application(make_plan({"model": "m", "app_name": "mine", "start_timeout_s": 7}), "http://a")
+        startup.wait_for_application(make_plan({"model": "m", "app_name": "mine", "start_timeout_s": 7}), "http://a")
     assert sum(pauses) == waited_s
 
 
@@ -59,5 +59,5 @@ def test_an_unscheduled_replica_only_waits_for_resources_if_there_is_no_room(
     plan = make_plan({"model": "m", "app_name": "mine", "start_timeout_s": 12, "num_cpus": num_cpus})
     shown: list[str] = []
     with listen_to_activity(shown.append), pytest.raises(error):
-        status.wait_for_application(plan, "http://a")
+        startup.wait_for_application(plan, "http://a")
     assert shown == expected
