@@ -12,7 +12,7 @@ folder with the datasets, which are not in this repository:
 
     gsm8k_train_alpaca_format.json   GSM8K's training rows (openai/grade-school-math) as instruction, input and output
     banking77/                       train.csv and test.csv, from banking_data/ of PolyAI-LDN/task-specific-datasets
-    snips/                           train_GetWeather.json and validate_GetWeather.json, from sonos/nlu-benchmark
+    snips/                           each intent's train_*.json and validate_*.json, from sonos/nlu-benchmark
     comve/                           dev.csv and test.csv, from "ALL data" of SemEval-2020 Task 4 (arXiv:2007.00236)
     e2e/                             devset.csv, from tuetschek/e2e-dataset
     llamafactory-demo/               the files *_demo.json* in the folder data/ of hiyouga/LLaMA-Factory
@@ -71,6 +71,7 @@ RUNS = {
     "adapter_routing": "",
     "defaults": "--data DATA",  # only collects the cases that have been run
     "model_rates": "",  # likewise
+    "second_stage": "",  # likewise
     "default_rates": "--data DATA",
     "plan_memory": "--only 5m-full-single,5m-full-fsdp,5m-full-zero3,5m-lora-single,5m-lisa-single,45m-full-single,"
     "13m-lisa-bf16-single,13m-lisa-bf16-fsdp,13m-lisa-bf16-zero3,smollm2-lora-single,smollm2-lisa-single",

@@ -13,8 +13,8 @@ from pathlib import Path
 from urllib.request import urlopen
 
 SOURCE = "https://raw.githubusercontent.com/sonos/nlu-benchmark/master/2017-06-custom-intent-engines"
-CALL_ROWS = {"train": 110, "pool": 40, "test": 30}
-REFUSAL_ROWS = {"train": 30, "pool": 10, "test": 10}
+CALL_ROWS = {"train": 150, "pool": 40, "test": 30}
+REFUSAL_ROWS = {"train": 50, "pool": 10, "test": 10}
 REFUSALS = {
     "AddToPlaylist": "I can't edit playlists.",
     "BookRestaurant": "I can't book tables.",
