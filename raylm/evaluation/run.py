@@ -14,7 +14,7 @@ from raylm.config.evaluation import ComparisonConfig, EvaluateConfig
 from raylm.data.dataset import Use, open_dataset
 from raylm.errors import ConfigError, EngineStartError
 from raylm.evaluation.comparison.gate import Check, check_margins, check_results
-from raylm.evaluation.comparison.report import TaskResult, Unused, find_unused, summarize_results
+from raylm.evaluation.comparison.report import TaskResult, Unused, find_unused
 from raylm.evaluation.comparison.statistics import METRICS, check_metrics
 from raylm.evaluation.comparison.table import format_results
 from raylm.evaluation.comparison.verdicts import Verdict
@@ -22,6 +22,7 @@ from raylm.evaluation.corrections import MistakesFile, check_mistakes, write_mis
 from raylm.evaluation.display.mistakes import collect_answers, format_answers
 from raylm.evaluation.display.page import add_evaluation_to_run, write_evaluation_report
 from raylm.evaluation.display.tracking import track_evaluation
+from raylm.evaluation.folders import summarize_folders
 from raylm.evaluation.measuring.cache import open_cache
 from raylm.evaluation.measuring.call_parsers import check_call_parsers
 from raylm.evaluation.measuring.candidates import (
@@ -40,17 +41,16 @@ from raylm.evaluation.measuring.measure import measure_models
 from raylm.evaluation.overlap.duplicates import (
     DuplicateReport,
     collect_trained_ids,
-    read_near_duplicates,
     store_near_duplicates,
     summarize_without_duplicates,
-    withhold_verdicts,
 )
 from raylm.evaluation.questions.jobs import Job, add_digests, check_jobs, read_dataset_jobs, read_task_jobs
 from raylm.evaluation.questions.tasks import load_tasks
-from raylm.evaluation.results import Results, label_folders, name_folder, read_results, write_results
+from raylm.evaluation.results import Results, name_folder, read_results, write_results
 from raylm.evaluation.settings import add_exported_system, add_run_defaults, choose_output, mark_choosing_rows
 from raylm.inference.backends.client import strip_url_secrets
 from raylm.inference.launch import count_local_cpus
+from raylm.models.resolved import ResolvedModel
 from raylm.reports.answers import TaskAnswers
 from raylm.runs.outputs import stage_output
 from raylm.runs.resolve import resolve_models
@@ -182,13 +182,14 @@ def run_evaluation(explicit: EvaluateConfig) -> EvaluationResult:
     check_patterns(jobs, results, format_path(str(folders[-1])))
     tasks = {job.name: job.location for job in jobs}
     settings = ComparisonConfig(metrics=config.metrics, margin=config.margin)
-    runs = [plan.model.run if plan.model else None for plan in plans]
-    comparison = compare_folders(folders, settings, tasks, runs=runs, uses_near_duplicates=config.find_near_duplicates)
+    sources = [plan.model for plan in plans]
+    uses_duplicates = config.find_near_duplicates
+    comparison = compare_folders(folders, settings, tasks, sources=sources, uses_near_duplicates=uses_duplicates)
     if new_model := plans[-1].model:
         shown = [*comparison.results, *comparison.near_duplicates.labeled_results]
         files = [source.path for source in config.data]
         report = parse_path(comparison.report)
-        add_evaluation_to_run(explicit, new_model, jobs, shown, comparison.answers, report, files)
+        add_evaluation_to_run(explicit, new_model, jobs, shown, comparison.answers, report, files, folders[-1])
         if not explicit.adapter:
             track_evaluation(new_model, shown, comparison.verdict)
     return replace(comparison, mistakes=write_mistakes(config, jobs, results[-1])) if config.mistakes else comparison
@@ -207,7 +208,7 @@ def compare_folders(
     config: ComparisonConfig,
     tasks: Mapping[str, str] = MappingProxyType({}),
     *,
-    runs: Sequence[str | None] = (),
+    sources: Sequence[ResolvedModel | None] = (),
     uses_near_duplicates: bool = True,
 ) -> EvaluationResult:
     """Compares results without loading a model, and writes the report next to the last folder.
@@ -215,26 +216,24 @@ def compare_folders(
     Args:
         paths: Each model's results folder, the new model last.
         tasks: Each task to compare -> its `Job.location`. By default, all tasks in the folders are compared.
-        runs: Each model's run directory, if it's known, for the report to link to.
+        sources: Each folder's model, if it's known, so that the report can link to its run.
         uses_near_duplicates: Whether to use the near duplicates stored in the folders.
 
     Raises:
         RaylmError: The results can't be read or compared, or they lack one of the metrics.
     """
-    folders = label_folders(paths)
     metrics = config.metrics
-    models = {name: read_results(folder, list(tasks)) for name, folder in folders.items()}
-    near_duplicates = read_near_duplicates(folders, models) if uses_near_duplicates else {}
-    trained_ids = collect_trained_ids(near_duplicates)
-    results = withhold_verdicts(near_duplicates, summarize_results(models, metrics, trained_ids))
+    summary = summarize_folders(paths, list(tasks), metrics, uses_near_duplicates=uses_near_duplicates)
+    models = summary.models
+    results = summary.results
     reported = {result.metric for result in results} & METRICS.keys()
     check_metrics(metrics, reported)
     check_margins(config.margin, reported)
-    duplicates = summarize_without_duplicates(near_duplicates, models, results, metrics)
-    answers = collect_answers(models, results, trained_ids)
-    known_runs = {name: run for name, run in zip(folders, runs, strict=False) if run}
+    duplicates = summarize_without_duplicates(summary.near_duplicates, models, results, metrics)
+    answers = collect_answers(models, results, collect_trained_ids(summary.near_duplicates))
+    known_runs = {name: model for name, model in zip(models, sources, strict=False) if model and model.run}
     report = write_evaluation_report(paths[-1].parent, results, models, answers, duplicates, tasks, known_runs)
-    locations = {name: to_location(folder) for name, folder in folders.items()}
+    locations = {name: to_location(folder) for name, folder in summary.folders.items()}
     unused = find_unused(models)
     check = check_results(results, unused, config.margin)
     return EvaluationResult(results, locations, to_location(report), answers, unused, check, duplicates)

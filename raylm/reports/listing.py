@@ -4,7 +4,7 @@ from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import astuple, dataclass, fields
-from itertools import takewhile, zip_longest
+from itertools import takewhile
 from pathlib import Path, PurePath
 from typing import Any
 
@@ -17,11 +17,20 @@ from raylm.errors import ConfigError, FormatError, ModelError, RunDirError, join
 from raylm.models.files.export_record import read_record
 from raylm.models.files.folder import derive_model_name
 from raylm.reports.curves import read_series
-from raylm.reports.overview import LAST_PHASES, RunState, cut_at_export, find_last_step, find_state, select_latest
+from raylm.reports.overview import (
+    LAST_PHASES,
+    RunState,
+    cut_at_export,
+    cut_at_step,
+    find_last_step,
+    find_state,
+    select_latest,
+)
 from raylm.reports.sizes import RunSize, format_size
-from raylm.runs.attempts import read_attempts
+from raylm.runs.attempts import Attempt, read_attempts
 from raylm.runs.events import EVENTS_FILE, read_events, read_start_time
 from raylm.runs.metrics import METRICS_FILE
+from raylm.runs.parents import use_originals
 from raylm.runs.run_dir import ALIVE_FILE, CONFIG_FILE, FAILURE_FILE
 from raylm.runs.storage import open_existing_run
 from raylm.storage.filesystem import get_scheme
@@ -86,6 +95,7 @@ SORT_KEYS = tuple(field.name for field in fields(RunSummary))
 _MAX_DATA_WIDTH = 16
 _MAX_MODEL_WIDTH = 21
 _DIGEST_LENGTH = 6
+_WEIGHTS = "model.path (weights)"
 _RESULTS = ("reward", "accuracy", "loss")
 """A run's result is the first of these that it has."""
 _SUMMARY_METRICS = (
@@ -175,7 +185,7 @@ def compare_runs(runs: Sequence[AnyPath]) -> dict[str, list[Any]]:
     """Returns the settings in which runs differ, hyperparameters first: dotted key -> one value per run.
 
     A section such as `lora` is only compared between the runs that use it, so its defaults don't bury the rest.
-    Datasets whose content differs are listed with their digests, as `data.train.0 (rows)`.
+    Inputs whose content differs are listed with their digests, as in `data.train.0 (rows)`.
     """
     configs = [_dump_settings(_read_settings(run)) for run in runs]
     trees = [flatten(config) for config in configs]
@@ -191,23 +201,38 @@ def compare_runs(runs: Sequence[AnyPath]) -> dict[str, list[Any]]:
             compared = [value for value, config in zip(values, configs, strict=True) if config.get(section)]
         if any(value != compared[0] for value in compared):
             differences[key] = values
-    for index, digests in enumerate(zip_longest(*map(_read_digests, runs))):
-        if len(set(filter(None, digests))) > 1:
-            differences[f"data.train.{index} (rows)"] = [digest or None for digest in digests]
+    contents = [_digest_inputs(run) for run in runs]
+    for key in {key for content in contents for key in content}:
+        digests = [content.get(key) or None for content in contents]
+        is_explained = key == _WEIGHTS and "model.path" in differences
+        if len(set(filter(None, digests))) > 1 and not is_explained:
+            differences[key] = digests
     return {key: differences[key] for key in sorted(differences, key=_rank_setting)}
 
 
-def _read_digests(run: AnyPath) -> list[str]:
-    """Returns the short digest of each training dataset, if the run has recorded them in a readable format."""
-    try:
-        attempts = read_attempts(run)
-    except RunDirError:
-        return []
-    return [dataset.digest[:_DIGEST_LENGTH] for attempt in attempts[-1:] for dataset in attempt.datasets]
+def _read_last_attempt(run: AnyPath) -> Attempt | None:
+    """Returns None unless the run has recorded one in a readable format."""
+    with suppress(RunDirError, IndexError):
+        return read_attempts(run)[-1]
+    return None
+
+
+def _digest_inputs(run: AnyPath) -> dict[str, str]:
+    """Returns short digests of a run's training datasets, its validation set's tokens and its starting model."""
+    attempt = _read_last_attempt(run)
+    if attempt is None:
+        return {}
+    digests = {f"data.train.{index} (rows)": dataset.digest for index, dataset in enumerate(attempt.datasets)}
+    if attempt.score_name.startswith("eval/loss@"):
+        digests["data.eval (tokens)"] = attempt.score_name.partition("@")[2]
+    if weights := attempt.fingerprint.get("model.path"):
+        digests[_WEIGHTS] = compute_key(weights)
+    return {key: digest[:_DIGEST_LENGTH] for key, digest in digests.items()}
 
 
 def _digest_data(run: AnyPath) -> str | None:
-    digests = _read_digests(run)
+    attempt = _read_last_attempt(run)
+    digests = [dataset.digest[:_DIGEST_LENGTH] for dataset in attempt.datasets] if attempt else []
     if not digests or not all(digests):
         return None
     return digests[0] if len(digests) == 1 else compute_key(digests)[:_DIGEST_LENGTH]
@@ -279,8 +304,8 @@ def format_differences(runs: Sequence[str], differences: Mapping[str, Sequence[A
     return lines
 
 
-def summarize_run(run: AnyPath, folder: AnyPath) -> RunSummary:
-    """Summarizes a run in `folder`.
+def summarize_run(run: AnyPath, folder: AnyPath, *, step: int | None = None) -> RunSummary:
+    """Summarizes a run in `folder`, with its metrics at `step` or else at its export.
 
     Raises:
         RunDirError: The run's settings can't be read.
@@ -289,7 +314,7 @@ def summarize_run(run: AnyPath, folder: AnyPath) -> RunSummary:
         series = read_series(local.path, _SUMMARY_METRICS)
         events = read_events(local.path)
         state = find_state(local.path, events)
-    metrics = select_latest(cut_at_export(series, run, state))
+    metrics = select_latest(cut_at_step(series, step) if step else cut_at_export(series, run, state))
     config = _read_settings(run)
     names = [_name_dataset(source.path) for source in config.data.train]
     result = ""
@@ -343,7 +368,7 @@ def _read_settings(run: AnyPath) -> TrainConfig:
     """Returns a run's settings. If this release can't read them all, it's listed with the few that any format has."""
     with open_existing_run(run, [CONFIG_FILE]) as local:
         with suppress(ConfigError, FormatError):
-            return local.read_settings()
+            return use_originals(local.read_settings(), local.path)
         try:
             tree = read_yaml(local.path / CONFIG_FILE)
             model = next(iter(_list_values(tree, "model.path")), None)

@@ -1,6 +1,6 @@
 """Summarizes a run's state and key numbers for its page header and for run lists."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -8,6 +8,8 @@ from typing import Any
 
 import numpy as np
 
+from raylm.data.problems import DropReason
+from raylm.data.tokenization.summary import DATA_SUMMARY
 from raylm.errors import RunDirError
 from raylm.models.files.export_record import read_record
 from raylm.reports.curves import Series
@@ -18,7 +20,7 @@ from raylm.runs.control import REQUESTED, TIME_LIMIT
 from raylm.runs.events import Phase, describe_phase, read_events
 from raylm.runs.metrics import JsonLine
 from raylm.runs.resolve import find_exported_step
-from raylm.runs.run_dir import MARKER, RunDir
+from raylm.runs.run_dir import EVAL_SUMMARY_FILE, MARKER, REJECTED_EVAL_FILE, REJECTED_FILE, SUMMARY_FILE, RunDir
 from raylm.runs.storage import is_alive, is_working_copy
 from raylm.storage.locks import is_locked
 from raylm.storage.paths import AnyPath
@@ -64,6 +66,11 @@ class RunOverview:
     loss_rise: str = ""
     warnings: Sequence[str] = ()
 
+    @property
+    def is_evaluation_outdated(self) -> bool:
+        """Whether the run has exported another step since its evaluations."""
+        return self.evaluation is not None and self.exported_step not in (None, self.evaluation.step)
+
 
 def read_overview(run: RunDir, series: Mapping[str, Series]) -> RunOverview:
     """Returns a run's state and key numbers. Once the run has ended, they describe the model that it exported."""
@@ -81,7 +88,8 @@ def read_overview(run: RunDir, series: Mapping[str, Series]) -> RunOverview:
     if state.name == "running" and num_steps is not None and step < num_steps and "train/step_s" in series:
         step_s = float(np.median(series["train/step_s"].values[-20:]))
         metrics["time left"] = format_duration((num_steps - step) * step_s)
-    warnings = list(dict.fromkeys(event["warning"] for event in events if "warning" in event))[:_MAX_WARNINGS]
+    logged = dict.fromkeys(event["warning"] for event in events if "warning" in event)
+    warnings = [*_describe_skipped_rows(run_dir), *logged][:_MAX_WARNINGS]
     return RunOverview(state, metrics, read_run_evaluation(run), exported_step, step, num_steps, loss_rise, warnings)
 
 
@@ -111,11 +119,15 @@ def find_state(run_dir: Path, events: Sequence[Mapping[str, Any]]) -> RunState:
 
 def cut_at_export(series: Mapping[str, Series], run: AnyPath, state: RunState) -> dict[str, Series]:
     """Returns the metrics up to the exported step, or all of them while the run trains or has no current export."""
-    exported_step = None if state.name == "running" else find_exported_step(run)
+    return cut_at_step(series, None if state.name == "running" else find_exported_step(run))
+
+
+def cut_at_step(series: Mapping[str, Series], step: int | None) -> dict[str, Series]:
+    """Returns the metrics up to a step, or all of them."""
     return {
         name: Series(metric.steps[is_kept], metric.values[is_kept])
         for name, metric in series.items()
-        if (is_kept := metric.steps <= (exported_step or np.inf)).any()
+        if (is_kept := metric.steps <= (step or np.inf)).any()
     }
 
 
@@ -136,6 +148,15 @@ def select_latest(series: Mapping[str, Series]) -> dict[str, float]:
 def find_last_step(series: Mapping[str, Series]) -> int:
     """Returns the last step that has a metric, or 0."""
     return max((int(metric.steps[-1]) for metric in series.values()), default=0)
+
+
+def _describe_skipped_rows(run_dir: Path) -> Iterator[str]:
+    files = {"training": (SUMMARY_FILE, REJECTED_FILE), "validation": (EVAL_SUMMARY_FILE, REJECTED_EVAL_FILE)}
+    for name, (file, rejected) in files.items():
+        with suppress(FileNotFoundError, ValueError):
+            summary = DATA_SUMMARY.read(run_dir / file)
+            if count := sum(summary["rejected"].values()) - summary["rejected"].get(DropReason.BLANK, 0):
+                yield f"Skipped {count:,} of {summary['rows']:,} {name} rows. The run's {rejected} says why."
 
 
 def _describe_loss_rise(run: RunDir, series: Mapping[str, Series]) -> str:

@@ -12,7 +12,8 @@ from raylm.reports.answers import TaskAnswers
 from raylm.runs.run_dir import EVAL_SUMMARY_FILE, HELD_OUT_FILE, RunDir
 from raylm.stored.reader import Stored
 
-_URGENCY = {"worse": 2, "may be guessing": 1}
+URGENCY = {"worse": 2, "may be guessing": 1}
+"""Higher for the bad news that every page shows first."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,8 +28,8 @@ class ShownVerdict:
 
     @property
     def urgency(self) -> int:
-        """Higher for bad news, which is shown first."""
-        return _URGENCY.get(self.verdict, 0)
+        """See `URGENCY`."""
+        return URGENCY.get(self.verdict, 0)
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,6 +43,8 @@ class DatasetEvaluation:
         time: When it was evaluated, in seconds since the epoch, if that's known.
         answers: Task -> its worst answers and its breakdown.
         report: The report's folder, relative to the run so that both can move together. Empty if either is in a bucket.
+        version: A digest of the file's rows. Empty if that's unknown.
+        results: The folder with the run's result for each row, relative like `report`.
     """
 
     name: str
@@ -51,6 +54,8 @@ class DatasetEvaluation:
     verdicts: list[ShownVerdict]
     answers: dict[str, TaskAnswers]
     report: str
+    version: str = ""
+    results: str = ""
 
     @property
     def weight(self) -> int:
@@ -82,13 +87,16 @@ class RunEvaluation(BaseModel):
     def add_to(self, earlier: "RunEvaluation | None") -> "RunEvaluation":
         """Returns what's known about this step, with any `worse` first, so that a short headline can't hide it.
 
-        Each dataset keeps the evaluation with the most rows, not counting `cannot tell`. The latest wins a tie.
+        Each dataset keeps its newest version's evaluation with the most rows, not counting `cannot tell`. The latest
+        wins a tie.
         """
         earlier_datasets = earlier.datasets if earlier and earlier.step == self.step else []
         kept: dict[tuple[str, str], DatasetEvaluation] = {}
         for dataset in (*self.datasets, *earlier_datasets):
             key = (dataset.name, dataset.source)
-            kept[key] = max(kept.get(key, dataset), dataset, key=lambda each: each.weight)
+            newer = kept.setdefault(key, dataset)
+            if dataset.version == newer.version and dataset.weight > newer.weight:
+                kept[key] = dataset
         datasets = sorted(kept.values(), key=lambda dataset: dataset.urgency, reverse=True)
         return RunEvaluation(step=self.step, datasets=datasets)
 

@@ -30,6 +30,7 @@ from raylm.runs.environment import read_hosts
 from raylm.runs.events import Phase, read_events
 from raylm.runs.metrics import read_metrics
 from raylm.runs.opening import check_run_format
+from raylm.runs.parents import use_originals
 from raylm.runs.row_log import find_outlier_rows, format_row_names
 from raylm.runs.run_dir import CONFIG_FILE, EVAL_SUMMARY_FILE, HELD_OUT_FILE, MARKER, SUMMARY_FILE, RunDir
 from raylm.runs.storage import open_existing_run
@@ -157,7 +158,7 @@ def _list_changed_settings(config: TrainConfig) -> dict[str, JsonValue]:
 
 def _load_settings(run_dir: Path) -> TrainConfig | None:
     with suppress(ConfigError):  # the curves are still useful
-        return RunDir(run_dir).read_settings()
+        return use_originals(RunDir(run_dir).read_settings(), run_dir)
     return None
 
 

@@ -121,5 +121,8 @@ CHANGES: list[Change] = [
     Added("serve plan", "models.*.objects", was={}),
     Added("serve plan", "models.*.previous.objects", was={}),
     Added("serve plan", "models.*.is_restored", was=False),
+    Added("run evaluation", "datasets.*.version", was=""),
+    Added("run evaluation", "datasets.*.results", was=""),
+    Added("evaluation report", "exports", was={}),
 ]
 """An entry's `kind` is the name of a `Stored` type, or `settings` for training settings wherever they're stored."""

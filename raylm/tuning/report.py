@@ -1,13 +1,18 @@
 """Prepares the data for a sweep's report.html and its web UI page. Both render it with parts.html.jinja."""
 
 from collections.abc import Collection
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Literal
 
 from pydantic_core import to_json
 
+from raylm.config.base import BaseConfig
+from raylm.config.load import load_config
 from raylm.config.search_space import flatten_overrides
-from raylm.config.sweep import LEARNING_RATE_KEY
+from raylm.config.sweep import LEARNING_RATE_KEY, BudgetConfig
+from raylm.errors import RunDirError
 from raylm.reports.pages.render import render, write_report
 from raylm.runs.best import BEST, follow_best
 from raylm.runs.run_dir import CONFIG_FILE, MARKER
@@ -18,12 +23,20 @@ from raylm.trainer.supervisor import TrialReport
 from raylm.tuning.ranking import Ranking, label_settings
 from raylm.tuning.space import OPTIMIZER_KEY, read_positive_number
 from raylm.tuning.sweep_dir import BEST_FILE, SweepDir
+from raylm.tuning.sweep_file import read_sweep_file
 from raylm.tuning.trials import Trial, describe_states, locate_trial, rank_trials
 from raylm.utils.formatting import quote_argument
 
 _MAX_CURVES = 10
 """The charts have this many colors."""
 _LOG_AXIS_RATIO = 8
+
+
+class _Ending(BaseConfig):
+    """The settings that say how a sweep ends. Its other ones may name code, which a page must not load."""
+
+    budget: BudgetConfig = BudgetConfig()
+    export_best: bool = True
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,10 +67,11 @@ class Winner:
 
 @dataclass(frozen=True, slots=True)
 class ListedSweep:
-    """A sweep and its trials, best first. It has no `winner` while it runs, or if it was killed before it chose one."""
+    """A sweep and its trials, best first. It only has a `winner` once it has ended."""
 
     name: str
-    is_running: bool
+    state: Literal["running", "interrupted", "ended"]
+    resume_command: str
     mode: str
     ranking: Ranking
     trials: list[ListedTrial]
@@ -65,8 +79,8 @@ class ListedSweep:
 
     @property
     def notes(self) -> list[str]:
-        """The ranking's advice. A running sweep has none, since its next trial may do just that."""
-        return [] if self.is_running else self.ranking.notes
+        """The ranking's advice. Until the sweep ends, there's none, since its next trial may do just that."""
+        return self.ranking.notes if self.state == "ended" else []
 
     @property
     def states(self) -> str:
@@ -134,17 +148,26 @@ def list_sweep(
                 settings=label_settings(hide_secrets(flatten_overrides(trial.settings)), ranking.groups),
             )
         )
-    winner = None if is_running else _find_winner(sweep_dir, listed)
-    return ListedSweep(name, is_running, mode, ranking, listed, winner)
+    resume_command = f"raylm sweep --resume {quote_argument(hide_secrets(str(sweep_dir)))}"
+    if is_running:
+        return ListedSweep(name, "running", resume_command, mode, ranking, listed, None)
+    winner = _find_winner(sweep_dir, listed)
+    if _is_interrupted(sweep_dir, listed, winner):
+        return ListedSweep(name, "interrupted", resume_command, mode, ranking, listed, None)
+    return ListedSweep(name, "ended", resume_command, mode, ranking, listed, winner)
 
 
 def write_sweep_report(sweep_dir: SweepDir, trials: Collection[Trial], ranking: Ranking, mode: str) -> Path:
     """Writes report.html into a sweep's folder, and returns its path."""
     from raylm.reports.curves import build_panels, read_series  # imports PyArrow
+    from raylm.reports.run_report import write_run_report
 
     folder = sweep_dir.path
     sweep = list_sweep(folder.name, sweep_dir, trials, ranking, mode, is_running=False)
     series = {f"trial {trial.number}": read_series(locate_trial(folder, trial.number)) for trial in sweep.charted}
+    if sweep.winner and not sweep_dir.uri:  # trials write no reports, since each has its own copy of the chart library
+        with suppress(RunDirError):
+            write_run_report(sweep_dir.locate_trial(sweep.winner.trial.number))
     pages = {trial.number: trial.run_dir / "report.html" for trial in sweep.trials if trial.run_dir}
     body = render(
         "tuning/report.html.jinja",
@@ -153,6 +176,18 @@ def write_sweep_report(sweep_dir: SweepDir, trials: Collection[Trial], ranking: 
         panels=to_json(build_panels(series)).decode(),
     )
     return write_report(folder, f"Sweep {folder.name}", body, has_charts=True)
+
+
+def _is_interrupted(sweep_dir: SweepDir, trials: Collection[ListedTrial], winner: Winner | None) -> bool:
+    """A spent budget leaves unfinished trials too, but unlike an interruption, it's followed by the winner's export."""
+    if winner is None:
+        return not trials or any(trial.state != "failed" for trial in trials)
+    if all(trial.state != "unfinished" for trial in trials):
+        return False
+    stored = read_sweep_file(sweep_dir.path)
+    ending = load_config(_Ending, {key: stored[key] for key in stored.keys() & _Ending.model_fields.keys()})
+    lacks_export = ending.export_best and not winner.serve_command
+    return lacks_export or not (ending.budget.time_s or ending.budget.tokens)
 
 
 def _find_winner(sweep_dir: SweepDir, trials: Collection[ListedTrial]) -> Winner | None:

@@ -81,7 +81,7 @@ EVALUATION_STAGES = [
     ("comparison",),
     ("questions",),
     ("measuring", "overlap"),
-    ("display", "corrections"),
+    ("folders", "display", "corrections"),
     ("run",),
 ]
 STAGES = {"data": DATA_STAGES, "evaluation": EVALUATION_STAGES, "trainer": TRAINER_STAGES, "training": TRAINING_STAGES}

@@ -14,7 +14,7 @@ from raylm.cluster.ray_internals import set_deployment_options
 from raylm.errors import ServingError
 from raylm.serving import application
 
-QUICK = {"upscale_delay_s": 0, "metrics_interval_s": 0.2, "look_back_period_s": 1}
+QUICK = {"upscale_delay_s": 0, "metrics_interval_s": 0.2, "look_back_period_s": 1, "target_ongoing_requests": 0.01}
 
 
 def make_replica_class() -> type:

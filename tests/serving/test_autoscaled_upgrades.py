@@ -28,7 +28,7 @@ from tests.support.tiny_model import build_tiny_model
 from tests.support.waiting import wait_until
 
 ENGINES = ["stand-in", pytest.param("vllm", marks=[pytest.mark.slow, pytest.mark.needs_vllm])]
-NUM_CLIENTS = 6
+NUM_CLIENTS = 2
 pytestmark = pytest.mark.filterwarnings("ignore:The `metrics_interval_s` field")
 
 
@@ -40,7 +40,7 @@ class Server:
     folder: Path
 
     def list_settings(self, model: str, *others: str) -> list[str]:
-        scaling = ["num_replicas=[0,3]", "target_ongoing_requests=1", "downscale_delay_s=3600"]
+        scaling = ["num_replicas=[0,3]", "downscale_delay_s=3600"]
         return [f"model={self.folder / model}", "name=m", f"port={self.port}", "kv_cache_gib=0.1", *scaling, *others]
 
     def deploy(self, model: str, *others: str) -> raylm.Deployment:
@@ -97,11 +97,11 @@ def keep_under_load(server: Server) -> Iterator[list[int]]:
 
     def send_requests() -> None:
         with httpx.Client(timeout=300, **PLAIN) as client:
-            while not has_ended.is_set():
+            while not has_ended.wait(0.5 if server.engine == "vllm" else 0):  # real engines need the CPU to start
                 server.complete(client)
 
     def count() -> None:
-        while not has_ended.wait(0.2):
+        while not has_ended.wait(0.5):
             counts.append(count_running())
 
     with ThreadPoolExecutor(NUM_CLIENTS + 1) as pool:

@@ -36,6 +36,14 @@ _MAX_RUN_ANSWERS = 10
 
 
 @dataclass(frozen=True, slots=True)
+class EvaluatedExport:
+    """Which model a run directory held: the run's `read_start_time`, and the step."""
+
+    started: float
+    step: int | None
+
+
+@dataclass(frozen=True, slots=True)
 class EvaluationReport:
     """Everything the report shows.
 
@@ -48,6 +56,7 @@ class EvaluationReport:
         files: Dataset or task -> where its rows came from, if that's known.
         time: When it was last written, in seconds since the epoch, if that's known.
         runs: Model -> its run directory, relative to the report. Omitted if either is in a bucket.
+        exports: Model -> what its run directory held then. Earlier releases didn't record that.
     """
 
     models: list[str]
@@ -59,6 +68,7 @@ class EvaluationReport:
     files: dict[str, str] = field(default_factory=dict)
     time: float | None = None
     runs: dict[str, str] = field(default_factory=dict)
+    exports: dict[str, EvaluatedExport] = field(default_factory=dict)
 
     @property
     def duplicates_by_dataset(self) -> dict[str, list[DuplicateExample]]:
@@ -80,13 +90,13 @@ def write_evaluation_report(
     answers: dict[str, TaskAnswers],
     duplicates: DuplicateReport,
     locations: Mapping[str, str],
-    runs: Mapping[str, str],
+    runs: Mapping[str, ResolvedModel],
 ) -> AnyPath:
     """Writes report.json and report.html to their own folder in `output`, and returns the HTML file's path.
 
     Args:
         locations: Task -> `Job.location`. A bucket doesn't get their absolute paths.
-        runs: Model -> the run directory that holds it, if there is one.
+        runs: The models that a run directory holds, by name.
     """
     results = [*results, *duplicates.labeled_results]
     report = EvaluationReport(
@@ -100,13 +110,16 @@ def write_evaluation_report(
     )
     folder = output / name_folder(f"report-{'-vs-'.join(reversed(report.models))}", report)
     files = report.files if isinstance(output, Path) else hide_folders(report.files)
-    links = {model: link for model, run in runs.items() if (link := relate_paths(parse_path(run), folder))}
+    links = {name: link for name, model in runs.items() if (link := relate_paths(parse_path(str(model.run)), folder))}
+    exports = {
+        name: EvaluatedExport(run.started, model.step) for name, model in runs.items() for run in model.ancestors[:1]
+    }
     # Only after naming the folder, which a repeat must find again.
-    report = replace(report, files=files, time=time.time(), runs=links)
+    report = replace(report, files=files, time=time.time(), runs=links, exports=exports)
     with stage_output(folder, may_exist=True) as staged:
         staged.mkdir(exist_ok=True)
         write_atomically(staged / REPORT_DATA_FILE, _REPORT.adapter.dump_json(report))
-        body = render(TEMPLATE, report=report, run_urls=link_reports(links.values()))
+        body = render(TEMPLATE, report=report, run_urls=link_reports(links.values()), changes={})
         page = write_report(staged, f"Evaluation of {report.models[-1]}", body)
     return folder / page.name
 
@@ -127,12 +140,16 @@ def add_evaluation_to_run(
     answers: Mapping[str, TaskAnswers],
     report: AnyPath,
     files: Sequence[str] = (),
+    folder: AnyPath | None = None,
 ) -> None:
     """Saves each dataset's verdicts and first answers in the run, if they compare it with its base model.
 
     A bucket or another user's folder only gets the verdicts on the run's own validation set. A stranger's run could
     name any of the user's files, so rows and file names only go to a bucket if the evaluated files are its held-out
     rows. A read-only or damaged run only warns.
+
+    Args:
+        folder: Has the model's result for each row.
     """
     if not (model.run and model.step and _is_before_and_after(explicit, model)):
         return
@@ -144,6 +161,8 @@ def add_evaluation_to_run(
         is_own_folder = isinstance(run, Path) and run.stat().st_uid == os.geteuid()
         names = dict.fromkeys(name_dataset(job.name) for job in jobs)
         datasets = [_collect_dataset(name, jobs, results, answers, link) for name in names]
+        if folder:
+            datasets = [replace(dataset, results=relate_paths(folder, run)) for dataset in datasets]
         if not (is_own_folder or has_the_rows):
             datasets = [replace(dataset, file="", answers={}) for dataset in datasets]
         is_overwritten = read_start_time(run) != model.ancestors[0].started
@@ -159,16 +178,22 @@ def _collect_dataset(
     """Returns a dataset's part of an evaluation. Its tasks stay together, since one can withhold another's `better`."""
     own_jobs = [job for job in jobs if name_dataset(job.name) == name]
     tasks = {job.name for job in own_jobs}
-    first_answers = {task: replace(shown, rows=shown.rows[:_MAX_RUN_ANSWERS]) for task, shown in answers.items()}
     return DatasetEvaluation(
         name=name,
         source=" ".join(sorted({job.source for job in own_jobs})),
         file=own_jobs[0].location,
         time=time.time(),
         verdicts=_list_verdicts([each for each in results if each.task.removesuffix(WITHOUT_DUPLICATES) in tasks]),
-        answers={task: shown for task, shown in first_answers.items() if task in tasks},
+        answers={task: _select_worst(shown) for task, shown in answers.items() if task in tasks},
         report=link,
+        version=own_jobs[0].version,
     )
+
+
+def _select_worst(answers: TaskAnswers) -> TaskAnswers:
+    """Keeps the first answers, but no right ones after a mistake."""
+    num_doubtful = (answers.num_wrong or 0) + answers.num_unknown
+    return replace(answers, rows=answers.rows[: num_doubtful or None][:_MAX_RUN_ANSWERS])
 
 
 def _list_verdicts(results: Sequence[TaskResult]) -> list[ShownVerdict]:

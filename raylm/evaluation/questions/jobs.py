@@ -40,6 +40,7 @@ from raylm.evaluation.questions.tasks import (
     SourceRow,
     build_dataset_questions,
     digest_images,
+    digest_rows,
     load_tasks,
     read_source_rows,
     spread_rows,
@@ -72,6 +73,7 @@ class Job:
         compares_answers: Whether a dataset's answers are compared with their references.
         has_short_answers: Whether only answers that equal their reference count, and `max_tokens` was set to fit them.
         offers_tools: Whether any of its dataset's rows does.
+        version: A digest of all the rows in its files, even those that aren't evaluated.
     """
 
     name: str
@@ -86,6 +88,7 @@ class Job:
     compares_answers: bool = False
     has_short_answers: bool = False
     offers_tools: bool = False
+    version: str = ""
 
     @property
     def ids(self) -> list[int]:
@@ -169,7 +172,9 @@ def read_task_jobs(config: EvaluateConfig) -> list[Job]:
     jobs = []
     for name, task in load_tasks(config.tasks, config.suite, config.task_data).items():
         task, files, questions = read_task(name, resolve_models(task), config.task_data, config.max_rows)
-        jobs.append(Job(name, files, questions, task, kind=_detect_kind(questions) if task.choices is None else Text))
+        kind = _detect_kind(questions) if task.choices is None else Text
+        version = digest_rows(read_source_rows(files, None)) if files else ""
+        jobs.append(Job(name, files, questions, task, kind=kind, version=version))
     return jobs
 
 
@@ -232,13 +237,16 @@ def read_dataset_jobs(
         if wants_answers or not (is_pair and config.scores_rows):
             tool_rows = [row for row in source_rows if row.number in with_tools]
             own += _list_call_jobs(answer_config, source, files, tool_rows, len(all_rows))
-        jobs += [replace(job, offers_tools=bool(with_tools)) for job in own]
+        version = digest_rows(all_rows)
+        jobs += [replace(job, offers_tools=bool(with_tools), version=version) for job in own]
         if not (config.scores_rows and has_loss):
             continue
         # The tokenizer of the rows knows the files of all datasets.
         rows = [replace(row, file=row.file + num_files, is_pair=is_pair) for row in source_rows]
         num_files += len(files)
-        job = Job(source.metric_name, files, rows, source_rows=source_rows, offers_tools=bool(with_tools))
+        job = Job(
+            source.metric_name, files, rows, source_rows=source_rows, offers_tools=bool(with_tools), version=version
+        )
         has_answers = any(other.compares_answers and not (other.kind is Calls and reply_rows) for other in own)
         is_asked_for = config.metrics and not wants_answers
         position = len(jobs) - len(own) if is_asked_for else len(jobs)  # before the check for guessing, which wasn't

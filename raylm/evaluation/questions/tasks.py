@@ -3,10 +3,11 @@
 All questions are rendered before a model is loaded, so a missing file or field is reported immediately.
 """
 
+import hashlib
 import json
 import logging
 import re
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cache
 from pathlib import Path
@@ -246,6 +247,14 @@ def read_source_rows(files: Sequence[SourceFile], limit: int | None) -> list[Sou
     if not rows:
         raise DataError(join_names([format_path(file.path) for file in files]), "has no rows.")
     return spread_rows(rows, limit)
+
+
+def digest_rows(rows: Iterable[SourceRow]) -> str:
+    """Returns a digest that changes if a row is edited, added, removed or moved."""
+    digest = hashlib.sha256()
+    for row in rows:
+        digest.update(f"{row.raw.text!a}\n".encode())
+    return digest.hexdigest()[:16]
 
 
 def spread_rows(rows: Sequence[SourceRow], limit: int | None) -> list[SourceRow]:

@@ -1,5 +1,6 @@
 """Finds and caches the runs, sweeps and evaluations in the runs folder."""
 
+import math
 import os
 import threading
 from collections import OrderedDict
@@ -11,11 +12,14 @@ from typing import Generic, Literal, TypeVar
 from urllib.parse import urlencode
 
 from raylm.errors import RaylmError
-from raylm.evaluation.display.page import REPORT_DATA_FILE, read_evaluation_report
+from raylm.evaluation.display.page import REPORT_DATA_FILE, EvaluationReport, read_evaluation_report
+from raylm.evaluation.folders import scores_answers
 from raylm.reports.curves import Series, read_series
 from raylm.reports.listing import RunSummary, summarize_run
-from raylm.runs.events import EVENTS_FILE
+from raylm.reports.run_evaluation import URGENCY
+from raylm.runs.events import EVENTS_FILE, read_start_time
 from raylm.runs.metrics import METRICS_FILE
+from raylm.runs.resolve import find_exported_step
 from raylm.runs.run_dir import CONFIG_FILE
 from raylm.runs.run_dir import MARKER as RUN_MARKER
 from raylm.storage.locks import is_locked
@@ -26,6 +30,7 @@ from raylm.ui.folder import NotFoundError, locate
 Kind = Literal["run", "sweep", "evaluation"]
 ValueT = TypeVar("ValueT")
 
+REPLACED = "has been replaced by another run"
 _MARKERS: dict[Kind, str] = {"run": RUN_MARKER, "sweep": SWEEP_MARKER, "evaluation": REPORT_DATA_FILE}
 _MAX_CACHED_SERIES = 32
 """The metrics of 100,000 steps need about 25 MB."""
@@ -34,13 +39,20 @@ _MAX_CACHED_SUMMARIES = 10_000
 
 @dataclass(frozen=True, slots=True)
 class ListedEvaluation:
-    """An entry in the evaluation list. Each result is a tuple of (task and metric, new model's value, verdict)."""
+    """An entry in the evaluation list.
+
+    Attributes:
+        results: Each is a task with its metric, the new model's value, and the verdict. Bad news comes first, and
+            answers come before losses.
+        changes: See `Catalog.list_changes`.
+    """
 
     name: str
     against: str
     results: list[tuple[str, str, str]]
     files: list[str]
     time: float | None
+    changes: dict[str, str]
 
 
 class _FileCache(Generic[ValueT]):
@@ -125,6 +137,12 @@ class Catalog:
             return self.name(self.locate(kind, self.name(Path(os.path.normpath(path)))))
         return None
 
+    def find_folder(self, path: Path) -> Path | None:
+        """Like `find`, but returns the path of any folder."""
+        with suppress(ValueError, NotFoundError):
+            return locate(self.folder, self.name(Path(os.path.normpath(path))))
+        return None
+
     def link(self, kind: Kind, start: Path, paths: Iterable[str]) -> dict[str, str]:
         """Returns the page of each path, relative to `start`, that `find` finds."""
         return {path: format_url(kind, name) for path in paths if (name := self.find(kind, start / path))}
@@ -132,17 +150,32 @@ class Catalog:
     def summarize_evaluation(self, name: str) -> ListedEvaluation | None:
         """Summarizes an evaluation. Returns None if another program wrote the report.json."""
         try:
-            report = read_evaluation_report(self.locate("evaluation", name))
+            path = self.locate("evaluation", name)
+            report = read_evaluation_report(path)
         except RaylmError:
             return None
         headings, *rows = report.table
         column = headings.index(report.models[-1], 3)
-        results = [
-            (f"{cells[0]} {cells[1]}", cells[column], verdict)
-            for cells, verdict in zip(rows, report.verdicts, strict=True)
-        ]
+        judged = list(zip(rows, report.verdicts, strict=True))
+        judged.sort(key=lambda row: (URGENCY.get(row[1], 0), scores_answers(row[0][1])), reverse=True)
+        results = [(f"{cells[0]} {cells[1]}", cells[column], verdict) for cells, verdict in judged]
         against = report.models[0] if len(report.models) > 1 else ""
-        return ListedEvaluation(name, against, results, list(report.files.values()), report.time)
+        files = list(report.files.values())
+        return ListedEvaluation(name, against, results, files, report.time, self.list_changes(path, report))
+
+    def list_changes(self, path: Path, report: EvaluationReport) -> dict[str, str]:
+        """Returns model -> what has happened to it, for the runs that no longer hold the model in a report."""
+        changes = {}
+        for model, link in report.runs.items():
+            if name := self.find("run", path / link):
+                run = self.folder / name
+                started = read_start_time(run)
+                evaluated = report.exports.get(model)
+                if (started != evaluated.started) if evaluated else started > (report.time or math.inf):
+                    changes[model] = REPLACED
+                elif evaluated and (step := find_exported_step(run)) not in (None, evaluated.step):
+                    changes[model] = f"has exported step {step:,} since"
+        return changes
 
 
 def format_url(kind: Kind, name: str) -> str:

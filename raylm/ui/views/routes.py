@@ -15,7 +15,6 @@ from raylm.evaluation.display.page import TEMPLATE, read_evaluation_report
 from raylm.models.files.folder import derive_model_name
 from raylm.reports.curves import build_panels
 from raylm.reports.explain import explain_run
-from raylm.reports.listing import compare_runs
 from raylm.reports.overview import RunState, read_overview
 from raylm.reports.pages.render import render
 from raylm.reports.run_evaluation import read_run_evaluation
@@ -29,7 +28,7 @@ from raylm.ui.fine_tuning.job_state import FineTuneJob
 from raylm.ui.fine_tuning.jobs import find_job_of_run, list_jobs
 from raylm.ui.fine_tuning.state_folder import has_no_link
 from raylm.ui.folder import locate
-from raylm.ui.views.catalog import Catalog, read_version
+from raylm.ui.views.catalog import REPLACED, Catalog, read_version
 from raylm.ui.views.comparison import compare_results
 from raylm.ui.views.sweeps import find_origin, link_trials, name_trials, read_sweep
 from raylm.utils.formatting import format_command, format_date, quote_argument
@@ -86,6 +85,7 @@ def create_router(config: UiConfig, commands: CommandManager) -> APIRouter:
             winners=winners,
             evaluations=evaluations,
             problems=problems,
+            max_compared=MAX_COMPARED_RUNS,
             derive_model_name=derive_model_name,
         )
 
@@ -143,12 +143,7 @@ def create_router(config: UiConfig, commands: CommandManager) -> APIRouter:
 
     @router.get("/compare")
     def compare(names: RunNames) -> str:
-        paths = {name: catalog.locate("run", name) for name in _limit(names)}
-        return render(
-            "ui/views/compare.html.jinja",
-            comparison=compare_results(catalog, list(paths)),
-            differences=compare_runs(list(paths.values())),
-        )
+        return render("ui/views/compare.html.jinja", comparison=compare_results(catalog, _limit(names)))
 
     @router.get("/sweep")
     def show_sweep(name: str) -> str:
@@ -161,13 +156,16 @@ def create_router(config: UiConfig, commands: CommandManager) -> APIRouter:
             urls=link_trials(catalog, sweep),
             charted=[runs[trial.number] for trial in sweep.charted],
             can_start=commands.can_start,
+            max_compared=MAX_COMPARED_RUNS,
         )
 
     @router.get("/evaluation")
     def show_evaluation(name: str) -> str:
         path = catalog.locate("evaluation", name)
         report = read_evaluation_report(path)
-        return render(TEMPLATE, report=report, run_urls=catalog.link("run", path, report.runs.values()))
+        changes = catalog.list_changes(path, report)
+        links = [link for model, link in report.runs.items() if changes.get(model) != REPLACED]
+        return render(TEMPLATE, report=report, run_urls=catalog.link("run", path, links), changes=changes)
 
     return router
 

@@ -1,25 +1,31 @@
 // The behavior of the views of runs: selecting runs, loading details, and the rows of a step.
 
 // <raylm-selection>: a table of runs with a filter, checkboxes and the button "Compare". The table is replaced while
-// runs train, so the selection is kept here.
+// runs train, and Back from a comparison makes a new one, so the selection is kept in the page's history entry.
 class RunSelection extends HTMLElement {
-  #selected = new Set()
+  #selected = new Set(history.state?.selected)
 
   connectedCallback() {
     this.addEventListener("input", ({target}) => {
       if (target.type === "checkbox") this.#selected[target.checked ? "add" : "delete"](target.value)
+      history.replaceState({...history.state, selected: [...this.#selected]}, "")
       this.#apply()
     })
     this.querySelector("[name=compare]").addEventListener("click", () => {
       location.hash = `#/compare?${new URLSearchParams([...this.#selected].map(name => ["run", name]))}`
     })
     new MutationObserver(() => this.#apply()).observe(this, {childList: true})
+    this.#apply()
   }
 
   #apply() {
     const filter = this.querySelector("[type=search]").value.toLowerCase()
     for (const row of this.querySelectorAll("tr:has(td)")) row.hidden = !row.textContent.toLowerCase().includes(filter)
-    for (const checkbox of this.querySelectorAll("[type=checkbox]")) checkbox.checked = this.#selected.has(checkbox.value)
+    for (const checkbox of this.querySelectorAll("[type=checkbox]")) {
+      checkbox.checked = this.#selected.has(checkbox.value)
+      checkbox.disabled = !checkbox.checked && this.#selected.size >= this.dataset.max
+      checkbox.title = checkbox.disabled ? `You can compare up to ${this.dataset.max} runs` : ""
+    }
     this.querySelector("[name=compare]").disabled = this.#selected.size < 2
   }
 }

@@ -130,10 +130,10 @@ def test_the_page_and_the_report_lead_with_the_verdicts(tmp_path: Path, output: 
 def test_a_run_keeps_each_tasks_strongest_verdict(tmp_path: Path) -> None:
     run = write_run(tmp_path / "run", [1])
 
-    def add(task: str, verdict: Verdict, rows: int, step: int = 1, source: str = "a") -> list[tuple[str, str]]:
+    def add(task, verdict, rows, step=1, source="a", version="first"):
         results = [make_result(task, "loss", 2, 1, verdict, rows)]
         model = replace(describe_export(run), step=step)
-        jobs = [make_job(task, source)]
+        jobs = [replace(make_job(task, source), version=version)]
         add_evaluation_to_run(EvaluateConfig(model="run"), model, jobs, results, {}, tmp_path / "report.html")
         return [(shown.task, shown.verdict) for shown in read_run_evaluation(RunDir(run)).verdicts]
 
@@ -145,6 +145,7 @@ def test_a_run_keeps_each_tasks_strongest_verdict(tmp_path: Path) -> None:
     assert add("general", "cannot tell", 500) == both
     assert add("general", "within noise", 50) == [("general", "within noise"), ("held-out", "better")]
     assert add("held-out", "worse", 10, source="b")[::2] == [("held-out", "worse"), ("held-out", "better")]
+    assert add("held-out", "within noise", 9, source="b", version="corrected")[0] == ("held-out", "within noise")
     assert add("held-out", "cannot tell", 5, step=2) == [("held-out", "cannot tell")]
 
 

@@ -59,24 +59,31 @@ def write_sweep(folder: Path, losses: Sequence[float]) -> list[Trial]:
     return trials
 
 
-def write_evaluation(run: Path, output: Path) -> Path:
-    """Evaluates a run that cycles through the labels whatever the question, and returns the report's folder."""
+def write_evaluation(run: Path, output: Path, *, num_right: int | None = None, version: str = "jan") -> Path:
+    """Evaluates a run on 100 tickets, and returns the report's folder.
+
+    Args:
+        num_right: Its right answers. By default, it cycles through the labels whatever the question.
+    """
     labels = Labels(LABELS)
+    truth = [LABELS[row // 20] for row in range(100)]
+    answers = [LABELS[row % len(LABELS)] for row in range(100)]
+    if num_right is not None:
+        answers = [label if row * 37 % 100 < num_right else "spam" for row, label in enumerate(truth)]
     folders = [output / "base", output / "tuned"]
     output.mkdir(exist_ok=True)
-    for folder, answers in zip(folders, (["Hmm."] * len(LABELS), LABELS), strict=True):
+    for folder, texts in zip(folders, (["Hmm."] * 100, answers), strict=True):
         lines = []
-        for row in range(100):
-            expected = LABELS[row // 20]
-            answer = answers[row % len(LABELS)]
+        for row, (expected, answer) in enumerate(zip(truth, texts, strict=True)):
             line = {"id": row, "question": f"Ticket {row}", "expected": expected, "answer": answer}
             scores = {"exact_match": answer == expected, "chrf": 0.0}
             lines.append(line | scores | labels.grade(expected, answer))
         write_results(folder, {"tickets": lines})
-    result = compare_folders(folders, ComparisonConfig(), runs=[None, str(run)])
     origin = Ancestor(str(run), read_start_time(run))
     model = ResolvedModel(str(run), str(run / "export"), run=str(run), step=2, ancestors=(origin,))
-    explicit = EvaluateConfig(model=str(run))
+    result = compare_folders(folders, ComparisonConfig(), sources=[None, model])
     report = Path(result.report)
-    add_evaluation_to_run(explicit, model, [Job("tickets", [], [])], result.results, result.answers, report)
+    jobs = [Job("tickets", [], [], version=version)]
+    explicit = EvaluateConfig(model=str(run))
+    add_evaluation_to_run(explicit, model, jobs, result.results, result.answers, report, folder=folders[-1])
     return report.parent

@@ -11,7 +11,6 @@ import raylm
 from raylm.config.ui import UiConfig
 from raylm.data.duplicates.search import DuplicateExample, NearDuplicates
 from raylm.models.files.export_record import RECORD_FILE, ExportRecord
-from raylm.reports.run_report import write_run_report
 from raylm.runs.checkpoints.layout import META_FILE, CheckpointMeta, format_checkpoint_name
 from raylm.runs.events import (
     Message,
@@ -257,7 +256,6 @@ def test_a_sweep_only_has_a_winner_and_advice_once_it_has_ended(client: TestClie
         assert "trial 1 leads" in text
         assert "Try higher" not in text
         assert "raylm serve" not in text
-    write_run_report(RunDir(sweep / "trials/0001"))
     ranking = build_ranking(trials, "eval/loss", "min", {})
     report = Page(write_sweep_report(SweepDir(sweep), trials, ranking, "min").read_text())
     assert {link["href"] for link in report.find("a")} == {"trials/0001/report.html"}
