@@ -9,7 +9,7 @@ All of this needs Ray 2.60. Earlier versions stop each old replica first, so req
 import logging
 import time
 from collections.abc import Callable, Collection, Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager
 
 from raylm.errors import ServingError, join_names
 from raylm.serving.announcements import log_choices
@@ -82,23 +82,37 @@ def _restore(previous: ServePlan, proxy: HttpProxy, begin_phase: BeginPhase) -> 
     """Deploys the running version again if the block fails or is interrupted."""
     options = read_running_options(previous)
     states = list_deployment_states(previous.config.app_name)
-    is_untried = any(
-        each.status in ("UPDATING", "DEPLOY_FAILED") and "RUNNING" not in each.replica_states
-        for each in states.values()
-    )
+    untried = {
+        name
+        for name, each in states.items()
+        if each.status in ("UPDATING", "DEPLOY_FAILED") and "RUNNING" not in each.replica_states
+    }
     try:
         yield
     except BaseException as error:
         logger.warning("the new version failed; restoring the previous one")
         begin_phase("restoring the previous version")
-        if is_untried:  # a killed command has left it in place of a version that had no replicas
-            with suppress(ServingError):
-                previous, options = plan_rollback([previous], time=time.time()), {}
+        if untried:
+            previous = _take_back(previous, untried)
+            options = {name: values for name, values in options.items() if name not in untried}
         submit_application(build_application(previous, options=options, keep_counts=states), previous.config)
         wait_for_application(previous, proxy.make_url(previous.config.route_prefix))
         if isinstance(error, ServingError):
             raise ServingError(error.where, error.problem, "The previous version is still serving.") from None
         raise
+
+
+def _take_back(plan: ServePlan, untried: Collection[str]) -> ServePlan:
+    """Returns the plan without the versions that a killed command has left in place of ones that had no replicas.
+
+    The other models stay as they are, even if theirs was the latest upgrade.
+    """
+    try:
+        earlier = plan_rollback([plan], time=time.time())
+    except ServingError:
+        return plan
+    models = (earlier.get_model(model.deployment) if model.deployment in untried else model for model in plan.models)
+    return plan.replace({"models": tuple(models)})
 
 
 @contextmanager

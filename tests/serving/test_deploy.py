@@ -231,3 +231,18 @@ def test_a_failed_upgrade_or_rollback_keeps_the_version_before(cluster: mock.Moc
         assert cluster.wait_for_application.call_args_list[-2].args[0].config.start_timeout_s == 5
         assert read_submitted() == upgraded
     assert all(model.previous for model in upgraded.models)
+
+
+def test_a_broken_model_that_a_killed_command_has_added_rolls_no_other_model_back(cluster: mock.Mock) -> None:
+    def read_submitted() -> ServePlan:
+        return parse_plan(cluster.submit_application.call_args.args[0]._bound_deployment.init_kwargs["raylm_plan"])
+
+    deploy_app(load_config(ServeConfig, {"models": MODELS, "engine.seed": 1}))
+    upgraded = read_submitted()
+    cluster.read_running_plans.return_value = [upgraded]
+    cluster.list_deployment_states.return_value["engine-c"] = SimpleNamespace(status="UPDATING", replica_states={})
+    cluster.wait_for_application.side_effect = [ServingError("c", "did not start."), None]
+    with pytest.raises(ServingError, match="still serving"):
+        deploy_app(load_config(ServeConfig, {"models": [*MODELS, {"model": "c"}], "engine.seed": 1}))
+    assert read_submitted() == upgraded
+    assert list_kept(cluster)[-1] == {"gateway": True, "engine-a": True, "engine-b": True}
