@@ -4,6 +4,9 @@ A bucket model comes from the node's cache, or else from objects that still have
 second copy, so its content is compared with the plan. A Hub model is pinned by its commit. Adapters follow their files.
 """
 
+import os
+
+from raylm.config.base import list_texts
 from raylm.config.serving import ModelArgs
 from raylm.errors import RaylmError, ServingError, first_line, join_names
 from raylm.models.files.hub_snapshot import is_hub_id
@@ -34,7 +37,10 @@ def fetch_planned_files(model: PlannedModel, *, weights: bool) -> ModelArgs:
 
 def _list_changed_files(model: PlannedModel) -> list[str]:
     """Returns the settings whose files differ from the plan's. A path that only the driver's node has is left to vLLM,
-    which may not need it, and a Hub draft model may change, since that changes no answer."""
-    found = fingerprint_files(drop_server_options(model.args))
+    which may not need it, and a Hub draft model may change, since that changes no answer. Modules aren't checked,
+    because each process has its own import path: the driver may see a checkout of what this node has installed."""
+    args = drop_server_options(model.args)
+    paths = {key: value for key, value in args.engine.items() if any(map(os.path.isabs, list_texts(value)))}
+    found = fingerprint_files(args.replace({"engine": {**paths, "revision": args.engine.get("revision")}}))
     on_hub = [setting for setting, path in list_models(model.args).items() if is_hub_id(path)]
     return [key for key, planned in model.files.items() if key not in on_hub and found.get(key, planned) != planned]

@@ -50,6 +50,14 @@ def test_a_replica_refuses_local_files_that_have_changed(folder, file, setting):
         read_weights(plan)
 
 
+def test_a_replica_accepts_a_module_that_the_driver_found_in_its_own_folder(folder, monkeypatch):
+    (folder.parent / "processors.py").write_text("class Banned: ...")
+    monkeypatch.chdir(folder.parent)
+    plan = make_plan({"model": str(folder), "engine.logits_processors": ["processors:Banned"]})
+    monkeypatch.chdir(folder)
+    assert read_weights(plan) == (folder / "model.safetensors").read_bytes()
+
+
 def test_a_replaced_bucket_model_only_starts_on_nodes_that_have_the_planned_one(
     in_bucket, bucket, folder, tmp_path, monkeypatch
 ):
