@@ -11,7 +11,6 @@ from collections.abc import Mapping
 from raylm.config.placement import ActorPlacementConfig
 from raylm.config.serving import ModelArgs
 from raylm.errors import RaylmError
-from raylm.models.files.download import drop_documents
 from raylm.models.files.opened import BucketFiles, open_model
 from raylm.runs.fingerprint import UNKNOWN, Model, fingerprint_content, fingerprint_engine_files
 
@@ -71,7 +70,7 @@ def list_models(args: ModelArgs) -> dict[str, str]:
 def list_objects(args: ModelArgs) -> dict[str, dict[str, str]]:
     """Returns URI -> its objects' versions, for the models that are in a bucket."""
     models = map(open_model, list_models(args).values())
-    return {model.location: drop_documents(model.versions) for model in models if isinstance(model, BucketFiles)}
+    return {model.location: model.versions for model in models if isinstance(model, BucketFiles)}
 
 
 def add_adapter_fingerprint(files: Mapping[str, str], args: ModelArgs) -> dict[str, str]:

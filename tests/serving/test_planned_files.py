@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 
 from raylm.errors import ServingError
+from raylm.models.files.opened import open_model
 from raylm.serving.planned_files import fetch_planned_files
 from raylm.serving.stored_plan import dump_plan, parse_plan
 from tests.serving.in_process import make_plan, serve_in_process
@@ -63,12 +64,20 @@ def test_a_replaced_bucket_model_only_starts_on_nodes_that_have_the_planned_one(
 ):
     planned = (folder / "model.safetensors").read_bytes()
     bucket.put_object(Key="model/README.md", Body=b"evaluated since")
+    monkeypatch.setenv("HF_HOME", str(tmp_path / "other node"))
     assert read_weights(in_bucket) == planned
     bucket.put_object(Key="model/model.safetensors", Body=planned + b" ")
     assert read_weights(in_bucket) == planned
     monkeypatch.setenv("HF_HOME", str(tmp_path / "new node"))
     with pytest.raises(ServingError, match="was replaced"):
         read_weights(in_bucket)
+
+
+def test_other_commands_share_a_replicas_copy_but_never_get_an_outdated_card(in_bucket, bucket):
+    served = fetch_planned_files(in_bucket.models[0], weights=True).model
+    assert open_model("s3://data/model").fetch() == Path(served)
+    bucket.put_object(Key="model/README.md", Body=b"edited")
+    assert (open_model("s3://data/model").fetch() / "README.md").read_text() == "edited"
 
 
 @pytest.mark.integration

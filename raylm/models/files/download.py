@@ -48,11 +48,12 @@ DOWNLOADED = re.compile(r"\w[\w.-]*\.(safetensors|json|jinja|txt|model(\.v\d+)?|
 _NUM_THREADS = 8
 
 
-def download_objects(source: RemotePath, versions: dict[str, str], *, weights: bool) -> Path:
+def download_objects(source: RemotePath, versions: dict[str, str], *, weights: bool, documents: bool = True) -> Path:
     """Returns the local folder for these versions of the objects. Makes no request for files that it already has."""
     name = source.parent.name if source.name == "export" else source.name
     folder = get_user_cache("downloads") / digest_versions({**versions, "": source.url}) / (name.strip(".") or "model")
-    wanted = [file for file in versions if weights or not file.endswith(".safetensors")]
+    files = versions if documents else drop_documents(versions)
+    wanted = [file for file in files if weights or not file.endswith(".safetensors")]
     if missing := [file for file in wanted if not (folder / file).is_file()]:
         if weights:
             logger.info("downloading %s to %s", source, folder)
@@ -114,10 +115,10 @@ def _download_file(source: RemotePath, folder: Path, name: str, version: str) ->
 
 
 def digest_versions(versions: dict[str, str]) -> str:
-    """Returns a digest of file names and their versions, without the documents."""
-    return hashlib.sha256(json.dumps(drop_documents(versions), sort_keys=True).encode()).hexdigest()[:16]
+    """Returns a digest of file names and their versions."""
+    return hashlib.sha256(json.dumps(versions, sort_keys=True).encode()).hexdigest()[:16]
 
 
 def drop_documents(versions: dict[str, str]) -> dict[str, str]:
-    """Leaves out files such as the model card, which an evaluation rewrites without changing the model."""
+    """Leaves out files such as the model card, which can be edited without changing the model."""
     return {name: version for name, version in versions.items() if not name.endswith(".md")}

@@ -25,6 +25,7 @@ from raylm.models.files.download import (
     ONLY_PICKLE,
     digest_versions,
     download_objects,
+    drop_documents,
     open_model_uri,
 )
 from raylm.models.files.folder import check_folder, has_score_head, list_model_files, list_weight_files, read_json
@@ -171,19 +172,25 @@ class ModelFiles:
 class BucketFiles(ModelFiles):
     """A model in object storage, as it was when its objects were first listed."""
 
+    _needs_documents = True
+
     @classmethod
     def reopen(cls, location: str, versions: dict[str, str]) -> "BucketFiles":
-        """Returns a model that has passed its check, as it was when it had these `versions`. Makes no request."""
+        """Returns a model that has passed its check, as it was when it had these `versions`. Makes no request.
+
+        It doesn't fetch documents such as the model card, which may have been edited since.
+        """
         model = cls(location)
-        vars(model).update(versions=versions, _has_weights=True)
+        vars(model).update(versions=versions, _has_weights=True, _needs_documents=False)
         return model
 
     @property
     def version(self) -> str:
-        return digest_versions(self.versions)
+        return digest_versions(drop_documents(self.versions))
 
     def fetch(self, *, weights: bool = False) -> Path:
-        return download_objects(open_model_uri(self.location), self.versions, weights=weights)
+        source = open_model_uri(self.location)
+        return download_objects(source, self.versions, weights=weights, documents=self._needs_documents)
 
     def list_safetensors(self) -> list[AnyPath]:
         names = sorted(name for name in self.versions if name.endswith(".safetensors") and "/" not in name)
