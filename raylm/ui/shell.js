@@ -1,9 +1,11 @@
 // The token and the navigation of `raylm ui`. The address `#/NAME?QUERY` shows the HTML of `views/NAME?QUERY`.
 //
 // While a view has elements with `data-live` and an id, it is requested again, and those that have changed are replaced.
+// If an element has `data-refresh="NAME?QUERY"`, that view is requested instead.
 // A button with `data-post="PATH"` sends a POST request, and updates the view, or opens the one in `data-then`.
 // If it has `data-confirm`, it asks that question first.
 // An element with `data-keep`, such as the chat, outlives its view, and comes back in place of one with the same value.
+// It takes over that one's `data-` attributes.
 
 const REFRESH_MS = 3000
 const TOKEN_KEY = `raylm.token:${location.pathname}`
@@ -19,18 +21,19 @@ function setToken(token) {
   localStorage.setItem(TOKEN_KEY, token)
 }
 
-// Returns the HTML of the current address as a fragment. Live elements remember their HTML as it was sent.
-async function fetchView(signal) {
-  const content = await fetchFragment(`views/${location.hash.slice(2)}`, {signal})
+// Returns a view's HTML as a fragment. Live elements remember their HTML as it was sent.
+async function fetchView(signal, address = location.hash.slice(2)) {
+  const content = await fetchFragment(`views/${address}`, {signal})
   for (const element of content.querySelectorAll("[data-live]")) element.sentHtml = element.outerHTML
   return content
 }
 
 function restoreKeptElements(content) {
   for (const element of content.querySelectorAll("[data-keep]")) {
-    const kept = keptElements.get(element.localName)
-    if (kept?.dataset.keep === element.dataset.keep) element.replaceWith(kept)
-    else keptElements.set(element.localName, element)
+    const kept = keptElements.get(element.dataset.keep) ?? element
+    keptElements.set(element.dataset.keep, kept)
+    Object.assign(kept.dataset, element.dataset)
+    element.replaceWith(kept)
   }
   return content
 }
@@ -66,7 +69,7 @@ async function navigate() {
 
 async function refresh(signal) {
   try {
-    const content = await fetchView(signal)
+    const content = await fetchView(signal, view.querySelector("[data-refresh]")?.dataset.refresh)
     for (const element of view.querySelectorAll("[data-live]")) {
       const latest = content.getElementById(element.id)
       if (!latest && element.hasAttribute("data-waiting")) return void navigate()  // what the view has waited for is there

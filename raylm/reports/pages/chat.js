@@ -4,20 +4,29 @@
 const MARKDOWN_INTERVAL_MS = 100
 const MARKDOWN_TIMEOUT_MS = 10_000
 
-// One input for one or two conversations.
+// One input for one or two sides, each of which shows a model's conversation.
 class ChatPanel extends HTMLElement {
-  #conversations = []
-  #spare = null  // the second conversation, while Compare is off
-  #choices = {models: []}
+  #sides = []
+  #isComparing = false
+  #conversations = new Map()
+  #models = []
   #running = null
 
   connectedCallback() {
-    for (const log of this.querySelectorAll(".chat-log")) log.scrollTop = log.scrollHeight
-    if (this.#conversations.length) return  // the user has come back to it
-    this.#addListeners()
-    this.#show(this.#createConversation())
-    if (this.dataset.choices) this.#setChoices(JSON.parse(this.dataset.choices))
+    const choices = JSON.parse(this.dataset.choices ?? "{}")
+    if (!this.#sides.length) this.#setUp(choices)
+    if (choices.models) this.#setModels(choices.models)  // a run that's loaded again may have lost or gained its base
     else this.#listModels()
+    for (const conversation of this.#conversations.values()) conversation.scrollToEnd()
+  }
+
+  #setUp({system, tools, is_comparing}) {
+    this.#addListeners()
+    this.#sides = [...this.querySelectorAll(".chat-side")].map(element => new ChatSide(element, system, () => this.#showSides()))
+    this.#isComparing = Boolean(is_comparing)
+    if (tools?.length) this.#tools.value = JSON.stringify(tools, null, 2)
+    this.#labelTools()
+    this.#showSides()
   }
 
   #control(name) {
@@ -29,14 +38,16 @@ class ChatPanel extends HTMLElement {
   }
 
   #addListeners() {
-    const form = this.querySelector("form")
+    const form = this.querySelector(".chat-composer")
     const sampling = this.querySelector(".chat-sampling")
     const images = this.#control("images")
     this.#control("key")?.addEventListener("change", event => {
       credentials.token = event.target.value.trim()
       this.#listModels()
     })
-    addEventListener("beforeunload", event => this.querySelector(".chat-response") && event.preventDefault())
+    addEventListener("beforeunload", event => {
+      if ([...this.#conversations.values()].some(({log}) => log.hasChildNodes())) event.preventDefault()
+    })
     this.#control("compare").onclick = () => this.#toggleComparison()
     this.#control("clear").onclick = () => this.#clear()
     this.#control("stop").onclick = () => this.#running?.abort()
@@ -57,49 +68,52 @@ class ChatPanel extends HTMLElement {
     const problem = this.querySelector(".chat-problem")
     try {
       const {data} = await (await call("v1/models")).json()
-      this.#setChoices({models: data.map(({id}) => id)})
+      this.#setModels(data.map(({id}) => id))
       problem.replaceChildren()
     } catch (error) {
       showError(problem, error.status === 401 ? Error("Enter a valid API key for this server.") : error)
     }
   }
 
-  #setChoices(choices) {
-    this.#choices = choices
-    for (const conversation of this.#conversations) conversation.setChoices(choices)
-    this.#control("send").disabled = !choices.models.length
-    if (choices.tools?.length) this.#tools.value = JSON.stringify(choices.tools, null, 2)
-    this.#labelTools()
-    if (choices.is_comparing) this.#toggleComparison()
+  #setModels(models) {
+    const [first, second] = this.#sides
+    this.#models = models
+    first.setModels(models)
+    second.setModels(models, models.find(id => id !== first.model))
+    this.#control("send").disabled = !models.length
+    this.#showSides()
   }
 
-  #createConversation() {
-    const element = this.querySelector("template").content.firstElementChild.cloneNode(true)
-    return new ChatConversation(element, send => this.#run(send))
+  get #shownSides() {
+    return this.#sides.slice(0, this.#isComparing ? 2 : 1)
   }
 
-  #show(conversation) {
-    conversation.addTo(this.querySelector(".chat-sides"))
-    this.#conversations.push(conversation)
+  // A model that's on both sides, such as to compare system prompts, has a second conversation.
+  #showSides() {
+    const [first, second] = this.#sides
+    this.#control("compare").ariaPressed = String(this.#isComparing)
+    if (!this.#isComparing) second.element.remove()
+    else if (!second.element.parentNode) first.element.after(second.element)
+    for (const side of this.#shownSides) {
+      const key = JSON.stringify([side.model, side === second && side.model === first.model])
+      if (!this.#conversations.has(key)) {
+        this.#conversations.set(key, new ChatConversation(side.model, this.dataset, send => this.#run(send)))
+      }
+      side.show(this.#conversations.get(key))
+    }
   }
 
   #toggleComparison() {
-    const [first, second] = this.#conversations
-    this.#control("compare").ariaPressed = String(!second)
-    if (second) {
-      this.#spare = this.#conversations.pop()
-      return second.remove()
-    }
-    const added = this.#spare ?? this.#createConversation()
-    this.#show(added)
-    added.labelAsSecond()
-    added.setChoices(this.#choices, this.#choices.models.find(id => id !== first.model))
+    const [first, second] = this.#sides
+    this.#isComparing = !this.#isComparing
+    if (!this.#isComparing) second.conversation.stop()
+    else if (second.model === first.model) second.model = this.#models.find(id => id !== first.model) ?? first.model
+    this.#showSides()
   }
 
   #clear() {
     this.#running?.abort()
-    for (const conversation of this.#conversations) conversation.clear()
-    this.#spare?.clear()
+    for (const conversation of this.#conversations.values()) conversation.clear()
     this.#control("message").focus()
   }
 
@@ -159,7 +173,7 @@ class ChatPanel extends HTMLElement {
 
   // Calls `send` with the settings and the signal of Stop, unless a response is running. Returns whether it failed.
   async #run(send) {
-    if (this.#running) return true
+    if (this.#running || !this.querySelector(".chat-composer").reportValidity()) return true
     const problem = this.querySelector(".chat-problem")
     this.#setRunning(new AbortController())
     const {signal} = this.#running
@@ -184,7 +198,7 @@ class ChatPanel extends HTMLElement {
     this.#removeImages()
     const hasFailed = await this.#run(async (settings, signal) => {
       const prompt = {text, images: await Promise.all(files.map(readAsDataUrl))}
-      const answered = await Promise.all(this.#conversations.map(each => each.send(prompt, settings, signal)))
+      const answered = await Promise.all(this.#shownSides.map(side => side.conversation.send(prompt, settings, signal)))
       return answered.includes(true)
     })
     if (hasFailed && !input.value) {
@@ -194,67 +208,75 @@ class ChatPanel extends HTMLElement {
   }
 }
 
-// One side of the chat: a model and a system prompt. Each model has its own history, so that it never continues
-// another's answers as if they were its own. run: the panel's `#run`.
-class ChatConversation {
-  #element
+// A place for a conversation, under its model and system prompt. onChoose: called when the user picks a model.
+class ChatSide {
   #select
   #system
-  #log
-  #histories = new Map()
-  #removal
-  #run
 
-  constructor(element, run) {
-    this.#element = element
-    this.#run = run
+  constructor(element, system, onChoose) {
+    this.element = element
     this.#select = element.querySelector("select")
+    this.#select.onchange = onChoose
     this.#system = element.querySelector("textarea")
-    this.#log = element.querySelector(".chat-log")
-    this.#select.onchange = () => this.#showHistory()
+    this.#system.value = system ?? ""
+    this.#system.oninput = () => (this.conversation.system = this.#system.value)
   }
 
   get model() {
     return this.#select.value
   }
 
-  // The messages that the chosen model gets, the elements that show them, and the calls that await results.
-  get #history() {
-    if (!this.#histories.has(this.model)) this.#histories.set(this.model, {messages: [], elements: []})
-    return this.#histories.get(this.model)
-  }
-
-  #showHistory() {
-    this.#log.replaceChildren(...this.#history.elements)
-    this.#log.scrollTop = this.#log.scrollHeight
+  set model(id) {
+    this.#select.value = id
   }
 
   // Keeps the current model if it is among the new ones.
-  setChoices({models, system}, preferred) {
-    const chosen = this.model || preferred
+  setModels(models, preferred) {
+    const chosen = models.includes(this.model) ? this.model : preferred
     this.#select.replaceChildren(...models.map(id => new Option(id, id, false, id === chosen)))
-    this.#system.value ||= system ?? ""
-    this.#showHistory()
   }
 
-  labelAsSecond() {
-    this.#select.ariaLabel = "Second model"
-    this.#system.ariaLabel = "Second system prompt"
+  // A new conversation starts with the system prompt that's already on this side.
+  show(conversation) {
+    this.conversation = conversation
+    conversation.system ??= this.#system.value
+    this.#system.value = conversation.system
+    if (this.element.contains(conversation.log)) return
+    this.element.querySelector(".chat-log")?.remove()
+    this.element.append(conversation.log)
+    conversation.scrollToEnd()
+  }
+}
+
+// One model's system prompt and history, so that it never continues another's answers as if they were its own.
+// routes: the panel's `dataset`. run: the panel's `#run`.
+class ChatConversation {
+  system = null
+  log = create("div", {className: "chat-log", role: "log", ariaLabel: "Conversation", tabIndex: 0})
+  #history = {messages: [], calls: null}  // what the model gets, and the calls that await results
+  #stopping = new AbortController()
+  #model
+  #routes
+  #run
+
+  constructor(model, routes, run) {
+    this.#model = model
+    this.#routes = routes
+    this.#run = run
   }
 
   clear() {
-    this.#histories.clear()
-    this.#showHistory()
+    this.#history = {messages: [], calls: null}
+    this.log.replaceChildren()
   }
 
-  addTo(parent) {
-    this.#removal = new AbortController()
-    parent.append(this.#element)
+  stop() {
+    this.#stopping.abort()
+    this.#stopping = new AbortController()
   }
 
-  remove() {
-    this.#removal.abort()
-    this.#element.remove()
+  scrollToEnd() {
+    this.log.scrollTop = this.log.scrollHeight
   }
 
   // Shows the prompt and streams the response. Returns whether there is a response; if not, the prompt is not sent again.
@@ -272,11 +294,11 @@ class ChatConversation {
   // Streams the response to new messages, which join the history if there is one.
   async #continue(added, settings, signal) {
     const history = this.#history
-    const system = this.#system.value.trim() ? [{role: "system", content: this.#system.value}] : []
-    const request = {model: this.model, messages: [...system, ...history.messages, ...added], stream: true, ...settings}
-    const response = new ChatResponse(this.model, change => this.#keepAtEnd(change))
+    const system = this.system.trim() ? [{role: "system", content: this.system}] : []
+    const request = {model: this.#model, messages: [...system, ...history.messages, ...added], stream: true, ...settings}
+    const response = new ChatResponse(this.#model, this.#routes, change => this.#keepAtEnd(change))
     this.#append(response.element)
-    const message = await response.receive(request, AbortSignal.any([signal, this.#removal.signal]))
+    const message = await response.receive(request, AbortSignal.any([signal, this.#stopping.signal]))
     if (!message.content && !message.tool_calls) return false
     history.messages.push(...added, message)
     history.calls?.close()
@@ -290,17 +312,16 @@ class ChatConversation {
   }
 
   #append(element) {
-    this.#history.elements.push(element)
-    this.#log.append(element)
-    this.#log.scrollTop = this.#log.scrollHeight
+    this.log.append(element)
+    this.scrollToEnd()
   }
 
   // Applies a change, and follows it unless the user has scrolled up.
   #keepAtEnd(change) {
-    const log = this.#log
+    const {log} = this
     const isAtEnd = log.scrollHeight - log.scrollTop - log.clientHeight < 40
     change()
-    if (isAtEnd) log.scrollTop = log.scrollHeight
+    if (isAtEnd) this.scrollToEnd()
   }
 }
 
@@ -333,6 +354,7 @@ class ToolCalls {
 
 // One response, with its thinking. update: applies a function that changes the element.
 class ChatResponse {
+  #routes
   #update
   #content = new Text()
   #body = create("div", {className: "chat-content"}, this.#content)
@@ -341,7 +363,8 @@ class ChatResponse {
   #thinking = new Text()
   #details = create("details", {hidden: true}, create("summary", {}, "Thinking"), this.#thinking)
 
-  constructor(model, update) {
+  constructor(model, routes, update) {
+    this.#routes = routes
     this.#update = update
     const properties = {className: "chat-response", ariaBusy: "true"}
     this.element = create("article", properties, create("h4", {}, model), this.#details, this.#body)
@@ -349,8 +372,7 @@ class ChatResponse {
 
   // Sends the request, and shows the response or the error. Returns what has arrived, as a message.
   async receive(request, signal) {
-    const route = this.element.closest("chat-panel")?.dataset.markdown
-    const rendering = route && this.#renderMarkdown(route)
+    const rendering = this.#routes.markdown && this.#renderMarkdown(this.#routes.markdown)
     let calls  // unfinished ones are dropped
     try {
       const finishReason = await this.#stream(request, signal)
@@ -369,7 +391,7 @@ class ChatResponse {
 
   // Returns the finish reason.
   async #stream(request, signal) {
-    const route = this.element.closest("chat-panel")?.dataset.reply ?? "v1/chat/completions"
+    const route = this.#routes.reply ?? "v1/chat/completions"
     let finishReason
     for await (const event of readServerEvents(await call(route, {json: request, signal}))) {
       if (event.error) throw Error(event.error.message)

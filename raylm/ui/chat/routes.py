@@ -24,8 +24,8 @@ def create_router(config: UiConfig, commands: CommandManager) -> APIRouter:
     router = APIRouter(include_in_schema=False)
 
     @router.get("/views/chat")
-    def show_chat(run: str | None = None) -> HTMLResponse:
-        return HTMLResponse(render_chat(Path(config.folder).resolve(), commands, run))
+    def show_chat(run: str | None = None, key: str | None = None) -> HTMLResponse:
+        return HTMLResponse(render_chat(Path(config.folder).resolve(), commands, run, key))
 
     @router.post("/chat/markdown")
     def show_markdown(text: Annotated[str, Body(embed=True)]) -> HTMLResponse:
@@ -37,7 +37,7 @@ def create_router(config: UiConfig, commands: CommandManager) -> APIRouter:
         chat = commands.loaded_chat
         # Another tab may have loaded a newer export, or a run whose base has the same name.
         if chat is None or command is None or key not in (None, command.model_key) or request.model not in chat.models:
-            raise NotFoundError("chat", f"{request.model} isn't loaded.", "Click Chat on the run's page.")
+            raise NotFoundError("chat", f"{request.model} isn't loaded.", "Load the run again to continue.")
         return StreamingResponse(relay_reply(chat.socket, request), media_type="text/event-stream")
 
     return router

@@ -26,14 +26,21 @@ class ChatChoices(BaseModel):
     """See `RunCommand.model_key`. A conversation only continues with the models that it began with."""
 
 
-def render_chat(folder: Path, commands: CommandManager, run_name: str | None) -> str:
+def render_chat(folder: Path, commands: CommandManager, run_name: str | None, key: str | None) -> str:
     """Returns the HTML of the view. Raises NotFoundError for an unknown run.
 
     A run that isn't loaded is never replaced by the one that is, because the user might not notice.
+
+    Args:
+        key: The `ChatChoices.key` of the chat with `run_name` that the page already shows, if it's being refreshed.
     """
     run_name = locate(folder, run_name).relative_to(folder).as_posix() if run_name else None
     command = commands.get("chat")
-    show = partial(render, "ui/chat/view.html.jinja", command=command, run_name=run_name, can_start=commands.can_start)
+    show = partial(
+        render, "ui/chat/view.html.jinja", command=command, run_name=run_name, key=key, can_start=commands.can_start
+    )
+    if run_name and key and (command is None or command.model_key != key):
+        return show(is_unloaded=True)
     if command is None or run_name not in (None, command.spec.run_name):
         names = [run_name] if run_name else _list_runs(Catalog(folder))
         return show(runs=[name for name in names if has_chat_model(RunDir(folder / name))])
@@ -44,7 +51,7 @@ def render_chat(folder: Path, commands: CommandManager, run_name: str | None) ->
     choices = ChatChoices(
         models=chat.models, system=chat.system, tools=chat.tools, is_comparing=is_comparing, key=command.model_key
     )
-    return show(choices=choices)
+    return show(choices=choices, run_name=command.spec.run_name, key=choices.key)
 
 
 def _list_runs(catalog: Catalog) -> list[str]:

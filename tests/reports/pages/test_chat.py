@@ -1,10 +1,14 @@
-"""The chat page of `raylm serve` in a browser, with a folder of runs as adapters."""
+"""The chat page of `raylm serve`, with a folder of runs as adapters."""
 
+import json
 import shutil
 from pathlib import Path
 
 import pytest
 
+from raylm.config.inference import SamplingConfig
+from raylm.reports.pages.render import render
+from tests.reports.pages.parsing import Page
 from tests.serving.servers import KEY, MODEL, replica_process
 from tests.support.vllm_programs import VllmPrograms
 from tests.support.waiting import wait_until
@@ -13,6 +17,13 @@ from tests.ui.folders import write_run
 
 SYSTEM = "A secret of the run."
 HTML = "<img src=x onerror=alert(1)><b>bold</b>"
+
+
+def test_the_form_only_accepts_valid_sampling_settings() -> None:
+    inputs = [each for each in Page(render("reports/pages/chat.html.jinja")).find("input") if each["type"] == "number"]
+    assert inputs
+    for limit, unlimited in (("min", -(10**30)), ("max", 10**30)):
+        SamplingConfig.model_validate({each["name"]: json.loads(each.get(limit, str(unlimited))) for each in inputs})
 
 
 @pytest.mark.slow

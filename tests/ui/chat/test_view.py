@@ -119,9 +119,9 @@ def test_two_models_stream_side_by_side_and_stop_in_a_browser(tmp_path: Path) ->
             page.get_by_role("button", name="Compare").click()
         assert responses.count() == 2
         page.get_by_label("Model", exact=True).select_option("base (base)")
-        assert responses.count() == 1
+        assert responses.locator("strong").count() == responses.count() == 1
         page.route("**/chat/reply?*", lambda route: route.abort())
-        assert send(page, "unheard") == [SYSTEM, "unheard"]
+        assert send(page, "unheard") == [SYSTEM, "hi", INDENTED, "unheard"]
         page.get_by_role("button", name="Send").wait_for()
         page.unroute("**/chat/reply?*")
         page.get_by_label("Model", exact=True).select_option("tuned")
