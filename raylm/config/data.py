@@ -50,13 +50,19 @@ Encoding = Annotated[str, AfterValidator(_check_encoding)] | None
 HiddenRows = Literal["skip", "keep"] | None
 NullCells = Literal["empty", "text"] | None
 PythonLiterals = Literal["json", "text"] | None
-SHEET_CHOICES = ("hidden_rows", "null_cells", "python_literals")
+Separator = Literal["comma", "semicolon", "tab", "pipe", "guess"] | None
+FirstRow = Literal["header", "data"] | None
+SHEET_CHOICES = ("separator", "first_row", "hidden_rows", "null_cells", "python_literals")
 """The settings for sheets that can be read in two ways. A section's value is the default for its datasets."""
 
 
 class SheetChoices(BaseConfig):
     """The SHEET_CHOICES of a command that reads datasets."""
 
+    separator: Separator = None
+    """What separates a CSV or TSV file's cells; see `data.separator`."""
+    first_row: FirstRow = None
+    """Whether a sheet's first row is a `header` or `data`; see `data.first_row`."""
     hidden_rows: HiddenRows = None
     """Whether to `skip` or `keep` an Excel sheet's hidden rows; see `data.hidden_rows`."""
     null_cells: NullCells = None
@@ -92,6 +98,10 @@ class SourceConfig(BaseConfig):
     """Name of the sheet to read, if an Excel workbook has several with data."""
     encoding: Encoding = None
     """Encoding of text files that aren't Unicode, such as `cp1252` for Excel's plain CSV in Western languages."""
+    separator: Separator = None
+    """`data.separator` for this dataset."""
+    first_row: FirstRow = None
+    """`data.first_row` for this dataset."""
     hidden_rows: HiddenRows = None
     """`data.hidden_rows` for this dataset."""
     null_cells: NullCells = None
@@ -238,6 +248,12 @@ class DataConfig(BaseConfig):
     """Column mapping for every dataset in `train` and `eval`, as in `columns.prompt=NAME`."""
     encoding: Encoding = None
     """Encoding of the files in `train` and `eval` that aren't Unicode, as in `encoding=cp1252`."""
+    separator: Separator = None
+    """What separates a CSV or TSV file's cells. Default: detect it, and stop if commas and another separator both fit.
+    `guess` takes the best fit without stopping."""
+    first_row: FirstRow = None
+    """Whether the first row of a CSV or Excel sheet is a `header` or `data`. With `data`, the columns are named
+    `column_1`, `column_2` and so on. Default: a header, but stop if it looks like data and `columns` isn't set."""
     hidden_rows: HiddenRows = None
     """Whether to `skip` or `keep` the rows of an Excel sheet that are hidden, by a filter or by hand. Default: stop if
     there are any."""

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from enum import StrEnum
 
 from raylm.errors import RaylmError, join_names
+from raylm.storage.json_rows import describe_json_error
 
 DROPPED_THINKING = "an assistant turn's thinking"
 DROPPED_TOOLS = "the list of tools"
@@ -98,7 +99,7 @@ def as_row_problem(error: Exception) -> RowProblem:
     if isinstance(error, RecursionError):
         return RowProblem("is nested too deeply.")
     if isinstance(error, json.JSONDecodeError):
-        return RowProblem(f"column {error.colno}: not valid JSON: {error.msg}.")
+        return RowProblem(f"column {error.colno}: not valid JSON: {describe_json_error(error)}.")
     if isinstance(error, ValueError) and "integer string conversion" in str(error):  # it has no class of its own
         return RowProblem("has an integer with too many digits.")
     trace = "".join(traceback.format_exception(error))

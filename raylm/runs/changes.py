@@ -43,7 +43,7 @@ SAME_STEPS = (
     "rollout.*timeout_s|max_unscored_ratio|max_conversations",
     # An attempt records what these lead to: its rows, its code and its number of steps
     "data.train.*.path|revision|config|split",
-    "data.train.*.hidden_rows|null_cells|python_literals",
+    "data.train.*.separator|first_row|hidden_rows|null_cells|python_literals",
     "training.callbacks|num_epochs|max_steps",
     "rollout.agent",
     "rollout.rewards.*.revision",

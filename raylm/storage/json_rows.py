@@ -24,6 +24,11 @@ _NEXT_ROW = re.compile(r",\s*")
 USE_LIST = 'The rows must be a list at the top level. In pandas, save them with orient="records".'
 
 
+def describe_json_error(error: json.JSONDecodeError) -> str:
+    """Returns what's wrong, for a message that has already given the position."""
+    return re.sub(" at$", " here", error.msg)
+
+
 class JsonRows:
     """The rows of a list, of an LMFlow document, or of objects one after the other.
 
@@ -74,7 +79,7 @@ class JsonRows:
                 may_be_cut = error.msg.startswith("Unterminated") or len(self._text) - error.pos < len(r"\ud83d\udc4b")
                 if not (may_be_cut and self._read_more()):
                     self._move_to(error.pos)
-                    raise self._explain(error.msg) from None
+                    raise self._explain(describe_json_error(error)) from None
             except RecursionError:
                 raise TextError(f"line {self._line}: is nested too deeply.") from None
 

@@ -15,6 +15,7 @@ from raylm.ui.folder import InUseError, NotFoundError
 from raylm.ui.new_run.advice import explain_error
 
 _MAX_FAULTS = 10
+_NUMBER_HINTS = {"float_type": "Write it like 0.001 or 1e-3, without commas", "int_type": "Use digits only, as in 1000"}
 
 
 def add_error_handlers(app: FastAPI) -> None:
@@ -70,6 +71,8 @@ def _respond_to_invalid_request(request: Request, error: RequestValidationError)
     for index, fault in enumerate(faults):
         if fault["type"] == "extra_forbidden":
             problems[index] = "raylm does not support this field. Remove it"
+        elif fault["type"] in _NUMBER_HINTS and request.url.path.startswith("/views/new"):
+            problems[index] += f". {_NUMBER_HINTS[fault['type']]}"
     message = " ".join(f"{field}: {problem}." for field, problem in zip(fields, problems, strict=True))
     return make_error_response(400, message, param=fields[0])
 

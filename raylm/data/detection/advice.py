@@ -23,7 +23,7 @@ from raylm.data.detection.resolve import (
     read_sample,
     select_sampled_files,
 )
-from raylm.data.files.readers import RENAME_FILE, SHEET_SUFFIXES, TEXT_SUFFIXES, RawRow, format_position
+from raylm.data.files.readers import RENAME_FILE, TEXT_SUFFIXES, RawRow, format_position
 from raylm.data.formats.content import is_filled, is_frequent, load_row
 from raylm.data.formats.parse import FORMATS, MayOmit, detect_format, find_content
 from raylm.data.formats.parse_prompts import detect_prompt_format
@@ -67,14 +67,20 @@ def check_layout(files: Sequence[SourceFile], parse: Parse, kind: str) -> None:
             if get_suffix(file.path) in TEXT_SUFFIXES:
                 raise DataError(where, problem, f"This file is read as plain text. {RENAME_FILE}")
             rows = load_objects(read_sample(file))
-            if file.is_guessed(raw.format) and _may_lack_header(file, rows):
-                problem = f"the first row looks like data, not column names. Add a header: {','.join(_KEYS[kind])}."
+            if file.is_guessed(raw.format) and may_lack_header(file, rows):
+                problem = "the first row looks like data, not column names."
                 mapping = _format_mapping(dict.fromkeys(_KEYS[kind], "NAME"), file.column_syntax)
-                remedy = f"If it already is the header, set {mapping}."
+                remedy = f"Set first_row=data, or add the header {','.join(_KEYS[kind])}. "
+                remedy += f"If it already is the header, set {mapping}."
                 raise ColumnsError(format_path(file.path), problem, remedy)
             if name := find_examples_column(rows, file.columns):
                 raise _explain_examples(where, name, file)
             raise _advise(where, problem, file, parse, kind)
+
+
+def may_lack_header(file: SourceFile, rows: Rows) -> bool:
+    """Returns whether the first row of a sheet whose columns match no format could be data, as in a word list."""
+    return is_headerless(file, rows) or (file.assumes_header and resembles_cells(rows))
 
 
 def check_whole_examples(file: SourceFile) -> None:
@@ -157,11 +163,6 @@ def _explain_examples(where: str, name: str, file: SourceFile) -> DataError:
         alternative = f"To join them into one prompt instead, map {name}.* in place of {name}."
     problem = f"has a list in the column {name}, but a row must be a single example."
     return DataError(where, problem, f"Write one row for each of its items. {alternative}")
-
-
-def _may_lack_header(file: SourceFile, rows: Rows) -> bool:
-    """A word list's first row could be a header too, so that only counts once its names have matched no format."""
-    return is_headerless(file, rows) or (get_suffix(file.path) in SHEET_SUFFIXES and resembles_cells(rows))
 
 
 def _find_unplaced_row(files: Sequence[SourceFile], parse: Parse) -> tuple[SourceFile, RawRow, str] | None:

@@ -15,8 +15,7 @@ def check_choices(files: Sequence[SourceFile], role_map: Mapping[str, str], *, u
     """Checks the first rows of the sampled sheets. A later row gets the same message when it's read.
 
     Raises:
-        DataError: The user has to set `hidden_rows`, `null_cells` or `python_literals`. Its `overrides` have the more
-            likely choice.
+        DataError: The user has to set one of the SHEET_CHOICES. Its `overrides` have the more likely choice.
     """
     for file in select_sampled_files(files):
         if get_suffix(file.path) not in SHEET_SUFFIXES:

@@ -153,6 +153,11 @@ class SourceFile:
         """Whether the user has neither chosen the images nor asked for plain text."""
         return self.format not in ("text", LINES) and self.columns.keys().isdisjoint(IMAGE_KEYS)
 
+    @property
+    def assumes_header(self) -> bool:
+        """Whether it's a sheet whose first row is only the header by default."""
+        return get_suffix(self.path) in SHEET_SUFFIXES and not self.options.first_row
+
     def is_guessed(self, declared_format: str) -> bool:
         """Returns whether the format of the rows is a guess: neither the user nor the file itself names it."""
         return self.format == "auto" and not declared_format and self.columns.keys() <= NEUTRAL_KEYS
@@ -162,7 +167,7 @@ class SourceFile:
         settings = asdict(replace(self, weight=1.0))
         del settings["column_syntax"], settings["is_sampled"], settings["checked_columns"]
         for name in ("encoding", "plain", *SHEET_CHOICES):  # stored digests from before these options must still match
-            if not settings["options"][name]:
+            if settings["options"][name] in (None, False, "guess"):
                 del settings["options"][name]
         return settings
 
@@ -307,7 +312,7 @@ def decide_columns(
 
 def is_headerless(file: SourceFile, rows: Rows) -> bool:
     """Returns whether a file is a sheet whose first row looks like data."""
-    return get_suffix(file.path) in SHEET_SUFFIXES and lacks_header(rows)
+    return file.assumes_header and lacks_header(rows)
 
 
 def _explain_suspected_column(name: str, rows: Rows, path: str) -> DataError:

@@ -21,7 +21,7 @@ from raylm.data.files.documents import cut_blocks, hash_block
 from raylm.data.files.listing import Listing, expand_path, open_bytes
 from raylm.data.files.nested_rows import find_rows_key, locate_value, split_examples
 from raylm.data.files.sheet_details import MAX_UNPACKED_BYTES
-from raylm.data.files.spreadsheets import read_sheet
+from raylm.data.files.spreadsheets import SEPARATORS, read_sheet
 from raylm.data.files.table_rows import JSON_COLUMN, convert_row, dump_row, iterate_table
 from raylm.data.files.workbooks import export_sheet
 from raylm.data.problems import RowProblem
@@ -104,6 +104,8 @@ class ReadOptions:
     encoding: str | None = None
     plain: bool = False
     """`data.plain_values`."""
+    separator: str | None = None
+    first_row: str | None = None
     hidden_rows: str | None = None
     null_cells: str | None = None
     python_literals: str | None = None
@@ -294,14 +296,22 @@ def open_sheet(path: str, options: ReadOptions) -> tuple[TextIO, str, bytes]:
         return export_sheet(content, options.sheet, plain=options.plain, hidden_rows=options.hidden_rows), ",", content
     stream, encoding, start = _open_text(path, options)
     is_misnamed = "\t" not in start and re.match(r"[^\r\n]*[,;]", start)
-    separators = "\t" if get_suffix(path) == ".tsv" and not is_misnamed else ",;\t|"
+    separators = "\t" if get_suffix(path) == ".tsv" and not is_misnamed else "".join(SEPARATORS.values())
+    separators = SEPARATORS.get(options.separator or "", separators)
     return decode_stream(stream, encoding, newline=""), separators, b""
 
 
 def _read_spreadsheet(path: str, options: ReadOptions) -> Iterator[RawRow]:
     text, separators, _ = open_sheet(path, options)
     with text:
-        rows = read_sheet(text, separators, null_cells=options.null_cells, python_literals=options.python_literals)
+        rows = read_sheet(
+            text,
+            separators,
+            may_guess=options.separator == "guess",
+            has_header=options.first_row != "data",
+            null_cells=options.null_cells,
+            python_literals=options.python_literals,
+        )
         for index, (number, row) in enumerate(rows):
             if isinstance(row, RowProblem):
                 yield RawRow(index, number, None, str(row))

@@ -35,7 +35,7 @@ logger = logging.getLogger(__name__)
 FilePart = tuple[str, ReadOptions]
 """A file's path, and which of its rows to read."""
 _TRAIN = "train"
-_HUB_CHOICES = {"hidden_rows": "keep", "null_cells": "empty", "python_literals": "text"}
+_HUB_CHOICES = {"separator": "guess", "hidden_rows": "keep", "null_cells": "empty", "python_literals": "text"}
 """A Hub dataset's rows are the ones that `datasets` and the Hub's viewer show."""
 
 

@@ -5,15 +5,20 @@ import re
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from itertools import chain, islice, pairwise
+from statistics import multimode
 from typing import TextIO
 
 from raylm.data.column_names import read_name
 from raylm.data.files.unclear_cells import NULL_WORDS, CellReader
-from raylm.data.problems import RowProblem
+from raylm.data.problems import OpenChoice, RowProblem
 from raylm.data.row_json import PROBLEM_MARK
 from raylm.storage.csv_rows import read_lines, split_cells
 from raylm.storage.text import TextError
 
+SEPARATORS = {"comma": ",", "semicolon": ";", "tab": "\t", "pipe": "|"}
+"""A value of `data.separator` -> its character."""
+_MIN_RIVAL_SHARE = 0.8
+"""A few broken rows don't rule out a separator."""
 _SAMPLE_LINES = 50
 _SAMPLE_LINE_CHARS = 2**16
 """How much of a file determines its separator and header."""
@@ -33,40 +38,57 @@ _SplitRow = tuple[int, list[str], list[str]]
 
 
 def read_sheet(
-    text: TextIO, separators: str, *, null_cells: str | None = None, python_literals: str | None = None
+    text: TextIO,
+    separators: str,
+    *,
+    may_guess: bool = False,
+    has_header: bool = True,
+    null_cells: str | None = None,
+    python_literals: str | None = None,
 ) -> Iterator[_NumberedRow]:
     """Yields the number of each non-empty row, with its cells by column name or its problem.
 
     Rows are numbered as in a spreadsheet, where a line break inside a cell doesn't start a new row. For
     `null_cells` and `python_literals`, see `CellReader`.
 
+    Args:
+        separators: The characters to choose from.
+        may_guess: Whether to take the best fit even if the file is ambiguous.
+        has_header: If False, every row is data, and the columns are named `column_1` and so on.
+
     Raises:
+        OpenChoice: Commas and another separator both fit.
         RowProblem: Two columns have the same name.
         TextError: The file can't be parsed.
     """
-    rows, quotes_text = split_sheet(text, separators)
+    rows, quotes_text = split_sheet(text, separators, may_guess=may_guess, has_header=has_header)
     first_rows, remaining = _look_ahead((number, _name_row(cells, header)) for number, header, cells in rows)
     reader = CellReader.fit(first_rows, null_cells=null_cells, python_literals=python_literals, quotes_text=quotes_text)
     for number, row in remaining:
         yield number, reader.read(row) if isinstance(row, dict) else row
 
 
-def split_sheet(text: TextIO, separators: str) -> tuple[Iterator[_SplitRow], bool]:
+def split_sheet(
+    text: TextIO, separators: str, *, may_guess: bool, has_header: bool
+) -> tuple[Iterator[_SplitRow], bool]:
     """Returns the rows of `read_sheet` as they were written, and whether the file has quotes around all text."""
     lines = read_lines(text)
     first_lines = _read_first_lines(lines)
-    if "|" not in "".join(first_lines[:1]):  # cells often have it, as in <|im_start|>
-        separators = separators.replace("|", "")
-    separator = max(separators, key=lambda candidate: _rate_sample(_parse_sample(first_lines, candidate)))
+    separator = _choose_separator(first_lines, separators, may_guess=may_guess)
     sample = _parse_sample(first_lines, separator)
-    num_titles = _count_titles(sample)
+    num_titles = _count_titles(sample) if has_header else 0
     start = "".join(first_lines)
     records = split_cells(chain(first_lines, lines), separator, start, sample[num_titles:], NULL_WORDS)
     rows = ((number, cells) for number, cells in enumerate(records, 1) if _find_filled(cells))
+    quotes_text = _quotes_text(start, sample[num_titles : num_titles + _QUOTED_ROWS])
+    if not has_header:
+        width = max(multimode(map(len, sample)), default=0)  # an unquoted comma must not add a column
+        names = [f"column_{position}" for position in range(1, width + 1)]
+        return ((number, names, cells) for number, cells in rows), quotes_text
     _, header = next(islice(rows, num_titles, None), (0, []))
     _check_header(header)
     header = _pad_header(header, sample[num_titles + 1 :])
-    return _follow_headers(rows, header), _quotes_text(start, sample[num_titles : num_titles + _QUOTED_ROWS])
+    return _follow_headers(rows, header), quotes_text
 
 
 def looks_like_table(lines: Sequence[str]) -> bool:
@@ -88,6 +110,27 @@ def _read_first_lines(lines: Iterator[str]) -> list[str]:
         if num_filled == _SAMPLE_LINES:
             break
     return first_lines
+
+
+def _choose_separator(lines: Sequence[str], separators: str, *, may_guess: bool) -> str:
+    """Only commas are doubted, because they're also part of names and numbers, as in `Apfel;1,50`."""
+    if len(separators) > 1 and "|" not in "".join(lines[:1]):  # cells often have it, as in <|im_start|>
+        separators = separators.replace("|", "")
+    samples = {separator: _parse_sample(lines, separator) for separator in separators}
+    ratings = {separator: _rate_sample(sample) for separator, sample in samples.items()}
+    best = max(ratings, key=lambda separator: ratings[separator])
+    if best != "," or may_guess:
+        return best
+    for name, rival in SEPARATORS.items():
+        if rival == best or rival not in ratings:
+            continue
+        share, _ = ratings[rival]
+        has_same_header = _count_titles(samples[rival]) == _count_titles(samples[best])
+        if share == ratings[best][0] > 0.5 or (has_same_header and share >= _MIN_RIVAL_SHARE):
+            first, second = (samples[separator][_count_titles(samples[separator])] for separator in (rival, best))
+            problem = f"can be split at its {name}s, into {first}, or at its commas, into {second}."
+            raise OpenChoice(problem, f"Set separator={name} or separator=comma.", f"separator={name}")
+    return best
 
 
 def _quotes_text(start: str, rows: Sequence[list[str]]) -> bool:

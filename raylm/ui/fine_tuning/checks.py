@@ -1,4 +1,4 @@
-"""Validates a job before creating it, with the `raylm plan` checks plus a pass over every row.
+"""Checks an API request or the form's preview, with the `raylm plan` checks plus a pass over every row.
 
 `raylm train` only finds a bad row after starting Ray. Tokenizing all rows in the request's thread lets us reject the
 request instead. The trade-off is that a large file delays the response and is tokenized again by the run.

@@ -18,6 +18,8 @@ FIELDS = {
     "data.system": JobField("system", "System prompt"),
     "data.max_seq_len": JobField("max_seq_len", "Max sequence length"),
     "data.encoding": JobField("encoding", "Encoding"),
+    "data.separator": JobField("separator", "Separator"),
+    "data.first_row": JobField("first_row", "First row"),
     "data.hidden_rows": JobField("hidden_rows", "Hidden rows"),
     "data.null_cells": JobField("null_cells", "Cells with NULL or NA"),
     "data.python_literals": JobField("python_literals", "Cells with Python lists or dicts"),

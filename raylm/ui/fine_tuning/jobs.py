@@ -27,7 +27,7 @@ from raylm.ui.fine_tuning.job_state import FineTuneJob, read_job
 from raylm.ui.fine_tuning.launch import find_ray_job_end, start_process, submit_ray_job
 from raylm.ui.fine_tuning.recipes import list_models
 from raylm.ui.fine_tuning.request import JobRequest
-from raylm.ui.fine_tuning.settings import CheckedJob
+from raylm.ui.fine_tuning.settings import Settings, format_yaml
 from raylm.ui.fine_tuning.state_folder import (
     EVALUATIONS_FOLDER,
     STATE_FOLDER,
@@ -79,8 +79,8 @@ def choose_run_dir(config: UiConfig, request: JobRequest) -> Path:
     return next(path for path in paths if not path.exists() and not path.is_symlink())
 
 
-def create_job(config: UiConfig, request: JobRequest, checked: CheckedJob) -> FineTuneJob:
-    """Creates and starts a job for a request that has passed `check_job`.
+def create_job(config: UiConfig, request: JobRequest, settings: Settings) -> FineTuneJob:
+    """Creates and starts a job with the request's settings from `check_job` or `build_settings`.
 
     Raises:
         NotFoundError: One of the request's uploads has since been deleted.
@@ -100,7 +100,7 @@ def create_job(config: UiConfig, request: JobRequest, checked: CheckedJob) -> Fi
         try:
             run_dir.mkdir()
             folder.path.mkdir(parents=True)
-            write_atomically(folder.yaml, checked.format_yaml(run_dir))
+            write_atomically(folder.yaml, format_yaml(settings, run_dir))
             _start_attempt(config, folder, record)
         except OSError as error:
             raise RunDirError(config.folder, f"cannot be written: {error.strerror}.") from None

@@ -10,7 +10,7 @@ from typing import Annotated, Literal, Self, TypeVar
 
 from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, field_validator, model_validator
 
-from raylm.config.data import HiddenRows, NullCells, PythonLiterals
+from raylm.config.data import FirstRow, HiddenRows, NullCells, PythonLiterals, Separator
 from raylm.errors import suggest_name
 from raylm.optim.registry import OPTIMIZERS
 from raylm.ui.fine_tuning.recipes import LORA_RECIPES, RecipeName, StrategyName
@@ -123,6 +123,8 @@ class FileLayout(_ClosedModel):
     """Whether a text file is one document, which is the default, or has one example per line."""
     sheet: _Text | None = None
     encoding: _Text | None = None
+    separator: Separator = None
+    first_row: FirstRow = None
     hidden_rows: HiddenRows = None
     null_cells: NullCells = None
     python_literals: PythonLiterals = None

@@ -89,7 +89,7 @@ def _create_jobs_router(config: UiConfig, on_resume: Callable[[str], None]) -> A
         checked = await run_in_threadpool(check_job, config, request)
         if await connection.is_disconnected():  # after a timeout, the `openai` client sends the request again
             raise HTTPException(CLIENT_CLOSED_REQUEST, "The client has disconnected, so no job was created.")
-        return await run_in_threadpool(lambda: describe_job(jobs.create_job(config, request, checked)))
+        return await run_in_threadpool(lambda: describe_job(jobs.create_job(config, request, checked.settings)))
 
     @router.get("")
     def list_jobs(request: Request, after: str | None = None, limit: _Limit = 20) -> ObjectList[JobObject]:

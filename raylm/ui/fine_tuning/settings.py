@@ -2,6 +2,8 @@
 
 import os
 import re
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import lru_cache
 from pathlib import Path
@@ -40,31 +42,33 @@ class CheckedJob:
     settings: Settings
     rows: CheckedRows
 
-    def format_yaml(self, run_dir: Path) -> str:
-        """Returns the YAML file for `raylm train`."""
-        sections: dict[str, Settings] = {}
-        for key, value in (self.settings | {"run.output": str(run_dir)}).items():
-            section, name = key.split(".")
-            sections.setdefault(section, {})[name] = value
-        return to_yaml({name: sections[name] for name in TrainConfig.model_fields if name in sections})
+
+def format_yaml(settings: Settings, run_dir: Path) -> str:
+    """Returns the YAML file for `raylm train`."""
+    sections: dict[str, Settings] = {}
+    for key, value in (settings | {"run.output": str(run_dir)}).items():
+        section, name = key.split(".")
+        sections.setdefault(section, {})[name] = value
+    return to_yaml({name: sections[name] for name in TrainConfig.model_fields if name in sections})
+
+
+def build_settings(config: UiConfig, request: JobRequest) -> Settings:
+    """Returns a request's settings, and leaves checking the model and the rows to its run. Raises like `check_job`."""
+    if request.options.learning_rate_multiplier:  # the rate that it multiplies depends on the rows
+        return check_job(config, request).settings
+    with _open_uploads(config, request) as paths:
+        return _load_settings(config, request, paths)[0]
 
 
 def check_job(config: UiConfig, request: JobRequest) -> CheckedJob:
-    """Returns the settings of a request. Writes no files.
+    """Returns the settings of a request, after reading every row. Writes no files.
 
     Raises:
         RaylmError: The request can't be trained. The message is the CLI's, but refers to uploads by their original file
             names.
     """
-    _check_limits(config, request)
-    store = UploadStore(Path(config.folder))
-    uploads = [store.find(file_id) for file_id in request.file_ids]
-    try:
-        settings = _translate(request, [store.locate(upload) for upload in uploads])
-        if config.use_gpu != "auto":
-            settings["cluster.use_gpu"] = config.use_gpu
-        train_config = load_config(TrainConfig, settings)
-        check_optimizer_use(train_config)
+    with _open_uploads(config, request) as paths:
+        settings, train_config = _load_settings(config, request, paths)
         rows = check_rows(train_config)
         if multiplier := request.options.learning_rate_multiplier:
             from raylm.training.data.steps import choose_batch_size
@@ -77,12 +81,6 @@ def check_job(config: UiConfig, request: JobRequest) -> CheckedJob:
             rate = multiplier * resolve_learning_rate(train_config).optimizer.peak_rate
             settings["optimizer.learning_rate"] = float(f"{rate:.12g}")
         return CheckedJob(settings, rows)
-    except RaylmError as error:
-        for upload in uploads:
-            error.where = store.replace_path(error.where, upload)
-            error.problem = store.replace_path(error.problem, upload)
-            error.replace_remedy(store.replace_path(error.remedy, upload))
-        raise
 
 
 @lru_cache(maxsize=64)  # an upload never changes
@@ -93,6 +91,31 @@ def list_upload_sheets(path: Path) -> list[str]:
     from raylm.data.files.workbooks import list_sheets
 
     return list_sheets(path.read_bytes())
+
+
+@contextmanager
+def _open_uploads(config: UiConfig, request: JobRequest) -> Iterator[list[Path]]:
+    """Yields the paths of a request's uploads. Errors within the block get the uploads' names instead."""
+    store = UploadStore(Path(config.folder))
+    uploads = [store.find(file_id) for file_id in request.file_ids]
+    try:
+        yield [store.locate(upload) for upload in uploads]
+    except RaylmError as error:
+        for upload in uploads:
+            error.where = store.replace_path(error.where, upload)
+            error.problem = store.replace_path(error.problem, upload)
+            error.replace_remedy(store.replace_path(error.remedy, upload))
+        raise
+
+
+def _load_settings(config: UiConfig, request: JobRequest, paths: list[Path]) -> tuple[Settings, TrainConfig]:
+    _check_limits(config, request)
+    settings = _translate(request, paths)
+    if config.use_gpu != "auto":
+        settings["cluster.use_gpu"] = config.use_gpu
+    train_config = load_config(TrainConfig, settings)
+    check_optimizer_use(train_config)
+    return settings, train_config
 
 
 def _check_limits(config: UiConfig, request: JobRequest) -> None:

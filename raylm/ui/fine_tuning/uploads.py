@@ -57,7 +57,7 @@ class UploadStore:
         if not upload.stored_name.endswith(SUFFIXES):
             raise DataError(filename, "has an unsupported file type.", f"Use {', '.join(SUFFIXES)}.")
         if not num_bytes:
-            raise DataError(filename, "is empty.")
+            raise DataError(filename, "is empty.", "Save it again with your examples, then upload it.")
         if num_bytes > max_mib * 2**20:
             raise DataError(filename, f"is larger than max_upload_mib={max_mib:g}.", "Upload a smaller file.")
         if upload.stored_name.endswith(".xlsx"):

@@ -9,6 +9,7 @@ from raylm.ui.folder import RequestError
 
 NOTES = {LITERAL_CONTROL_TOKENS: "Control tokens in texts stay text."}
 """A note about rows that has advice for the command line -> what the form says instead."""
+LONG_ROWS = "To keep long rows, raise the max sequence length or, beyond the model's context, choose another model."
 
 
 def explain_error(error: RaylmError) -> str:
@@ -23,7 +24,7 @@ def choose_advice(error: RaylmError) -> str:
     if isinstance(error, ColumnsError):
         return _advise_roles(error)
     if isinstance(error, LongRowsError):
-        return "To keep them, raise the max sequence length. To skip them, set it to this limit."
+        return f"{LONG_ROWS} To skip them, set the max sequence length to this limit."
     if isinstance(error, ConfigError | CustomCodeError):
         return ""
     if not isinstance(error, DataError):  # such as a gated model, which is fixed on the server rather than by a setting

@@ -7,7 +7,7 @@ from functools import cached_property
 from pydantic import JsonValue
 
 from raylm.config.objective import PAIRS
-from raylm.data.detection.advice import check_whole_examples
+from raylm.data.detection.advice import check_whole_examples, may_lack_header
 from raylm.data.detection.columns import list_columns
 from raylm.data.detection.resolve import SourceFile, decide_columns
 from raylm.data.detection.rows import check_columns, read_first_rows
@@ -48,6 +48,11 @@ class ColumnSurvey:
             return classify_row(self._parsed_rows[0]) == PAIRS
         return {"chosen", "rejected"}.issubset(self.names)
 
+    @property
+    def may_lack_header(self) -> bool:
+        """Whether training would ask if the first row is data."""
+        return not self.has_format and may_lack_header(self._unmapped, self._rows)
+
     def find_keys(self) -> dict[str, str]:
         """Returns each used column's key in the format. Empty if there's none, or if each row decides its own."""
         rows = self._rows
@@ -58,6 +63,7 @@ class ColumnSurvey:
             return {}
         unused = {name for row in self._parsed_rows for name in row.ignored_columns}
         used = {name for row in rows for name, value in row.items() if has_value(value)} - unused
+        used |= {row.empty for row in self._parsed_rows if row.empty in self.names}  # so the preview says it's empty
         return {name: aliases.get(name, name) for name in used}
 
     def list_advised_paths(self) -> list[str]:

@@ -1,8 +1,9 @@
 // The form's training or validation file: its upload, its questions and the role of each column.
-// The menus only display `choices`, which outlast a change of file. It fires "choose" whenever either changes.
+// The menus only display `choices`. It fires "choose" whenever those change.
 
 class DataFile extends HTMLElement {
-  choices  // the upload's ID as `file`, and the fields of a FileLayout that the user has chosen
+  // The upload's ID as `file`, the fields of a FileLayout that the user has chosen, and the column `names` that its roles are for.
+  choices
   #defaultLayout = {}
   #isBusy = false
 
@@ -29,7 +30,7 @@ class DataFile extends HTMLElement {
       if (file && ![...this.menu.options].some(option => option.value === file)) {
         throw new Error("The file that was chosen here has been deleted. Upload it again, or choose another.")
       }
-      await this.#show({})
+      await this.#show(this.choices)
     })
   }
 
@@ -45,7 +46,8 @@ class DataFile extends HTMLElement {
   }
 
   get objective() {
-    return this.rows.querySelector("[data-objective]")?.dataset.objective
+    const {chosen, rejected} = this.#resolveRoles().columns
+    return chosen && rejected ? "dpo" : this.rows.querySelector("[data-objective]")?.dataset.objective
   }
 
   // The FileLayout that the menus show.
@@ -64,11 +66,22 @@ class DataFile extends HTMLElement {
     return [...this.rows.querySelectorAll("[data-column]")]
   }
 
+  #listNames() {
+    return this.#listRoleMenus().map(menu => menu.dataset.column).sort()
+  }
+
+  // Another file starts without answers. The roles only apply if it has the same columns, as a corrected version does.
+  #startOver(file) {
+    const {columns, ignored_columns, names} = this.choices
+    return {file, columns, ignored_columns, names}
+  }
+
   // Returns the first roles that name any of this file's columns, without the other names, or else the detected roles.
   #resolveRoles() {
     const menus = this.#listRoleMenus()
     const isPresent = name => menus.some(menu => menu.dataset.column === name)
-    for (const {columns = {}, ignored_columns = []} of [this.choices, this.#defaultLayout]) {
+    const hasSameColumns = JSON.stringify(this.choices.names) === JSON.stringify(this.#listNames())
+    for (const {columns = {}, ignored_columns = []} of [hasSameColumns ? this.choices : {}, this.#defaultLayout]) {
       const used = Object.values(columns).flat()
       const isOnlyEmpty = !used.length && Object.keys(columns).length  // the API's {images: []}
       if (!(used.length ? used : ignored_columns).some(isPresent) && !isOnlyEmpty) continue
@@ -106,19 +119,19 @@ class DataFile extends HTMLElement {
 
   // Unlike a new upload, an earlier one stays chosen if it can't be read, so that it can be deleted.
   #select() {
-    this.choices.file = this.menu.value
+    this.choices = this.#startOver(this.menu.value)
     this.rows.replaceChildren()
-    this.#work(() => this.#show({}))
+    this.#work(() => this.#show(this.choices))
   }
 
   #choose(menu) {
     const {choice, column} = menu.dataset
     if (choice === "format" && menu.value === "table") return this.#work(() => this.#copyAsTable())
-    if (choice) return this.#work(() => this.#show({[choice]: menu.value}))
+    if (choice) return this.#work(() => this.#show({...this.choices, [choice]: menu.value}))
     // Only the two roles involved change, because the menus can't show the order in which a clone joins columns.
     const untouched = Object.entries(this.#resolveRoles().columns).filter(([role, names]) => role !== menu.value && ![names].flat().includes(column))
     const {columns, ignored_columns} = this.#buildRoles(other => other.value)
-    Object.assign(this.choices, {columns: {...columns, ...Object.fromEntries(untouched)}, ignored_columns})
+    Object.assign(this.choices, {columns: {...columns, ...Object.fromEntries(untouched)}, ignored_columns, names: this.#listNames()})
     this.#announce()
   }
 
@@ -150,13 +163,13 @@ class DataFile extends HTMLElement {
     this.#announce()
   }
 
-  // Shows the first rows with changed choices, which are only kept if that works.
-  async #show(changes) {
-    const choices = {...this.choices, ...changes}
+  // Shows the first rows with these choices, which are only kept if that works.
+  async #show(choices) {
     const {file, format} = choices
     const query = new URLSearchParams(Object.entries(choices).filter(([, value]) => typeof value === "string"))
     this.rows.replaceChildren(file ? await fetchFragment(`views/new/rows?${query}`) : "")
-    Object.assign(this.choices, changes)
+    this.choices = choices
+    if (this.#listNames().length) choices.names ??= this.#listNames()  // a clone's roles are for its own file
     const formatMenu = this.rows.querySelector("[data-choice=format]")
     if (formatMenu && format) formatMenu.value = format
     this.#showRoles()
@@ -178,7 +191,7 @@ class DataFile extends HTMLElement {
     body.append("file", file)
     const {id} = await (await call("v1/files", {method: "POST", body})).json()
     try {
-      await this.#show({file: id})
+      await this.#show(this.#startOver(id))
     } catch (error) {
       if (error.status === 400) await call(`v1/files/${id}`, {method: "DELETE"})  // no choice could make it usable
       throw error
@@ -199,7 +212,7 @@ class DataFile extends HTMLElement {
     if (!confirm(`Delete ${this.menu.selectedOptions[0].text} from the server?`)) return
     this.#work(async () => {
       const {runs} = await (await call(`v1/files/${this.choices.file}`, {method: "DELETE"})).json()
-      await this.#show({file: ""})
+      await this.#show(this.#startOver(""))
       await this.#listUploads()
       if (runs.length) return `The file is deleted, but these runs keep its rows: ${runs.join(", ")}.`
     })

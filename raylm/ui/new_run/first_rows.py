@@ -51,6 +51,7 @@ class FirstRows:
     columns: list[UploadColumn]
     is_automatic: bool
     has_pairs: bool
+    may_lack_header: bool
     merged_row: int | None
 
 
@@ -80,7 +81,12 @@ def read_upload_start(path: Path, layout: FileLayout | None = None) -> FirstRows
     rows = load_objects(raw_rows)
     if raw_rows[-1].index < 0 or not rows:
         bad = raw_rows[-1] if raw_rows[-1].index < 0 else raw_rows[0]
-        raise RequestError(format_position(file.path, bad.index, bad.line), bad.problem or "isn't a JSON object.")
+        remedy = ""  # a problem with the whole file has its own
+        if bad.index >= 0:
+            check = "Check the separator, or fix" if path.suffix in (".csv", ".tsv") else "Fix"
+            remedy = f"No row can be read. {check} the file and upload it again."
+        where = format_position(file.path, bad.index, bad.line)
+        raise RequestError(where, bad.problem or "isn't a JSON object.", remedy)
     survey = ColumnSurvey(file, rows)
     if len(survey.names) > _MAX_COLUMNS:
         problem = f"has {len(survey.names):,} columns, but the web UI can only show {_MAX_COLUMNS}."
@@ -101,7 +107,13 @@ def read_upload_start(path: Path, layout: FileLayout | None = None) -> FirstRows
     suspects = (
         raw.line for raw in raw_rows if raw.text and path.suffix == ".csv" and _holds_rows(json.loads(raw.text))
     )
-    return FirstRows(columns, is_automatic=not roles, has_pairs=survey.has_pairs, merged_row=next(suspects, None))
+    return FirstRows(
+        columns,
+        is_automatic=not roles,
+        has_pairs=survey.has_pairs,
+        may_lack_header=survey.may_lack_header,
+        merged_row=next(suspects, None),
+    )
 
 
 def _holds_rows(row: dict[str, str]) -> bool:

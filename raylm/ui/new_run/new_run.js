@@ -3,6 +3,7 @@
 
 class NewRunForm extends HTMLElement {
   static #DELAY_MS = 400
+  static #RETRY_MS = 3000
   #update = new AbortController()
   #planning = new AbortController()
   #plannedSettings  // of the plan that's shown or under way
@@ -21,6 +22,10 @@ class NewRunForm extends HTMLElement {
     this.fields.start.addEventListener("click", () => this.#start())
     this.fields.clear.addEventListener("click", () => this.#reset())
     this.#draftKey = `raylm.draft:${location.pathname}${location.hash}`
+    if ("clone" in this.dataset) {  // its draft belongs to this history entry, so Clone run always starts from the run
+      history.replaceState({draft: history.state?.draft ?? Date.now()}, "")
+      this.#draftKey += `:${history.state.draft}`
+    }
     this.#restoreDraft()
   }
 
@@ -119,6 +124,7 @@ class NewRunForm extends HTMLElement {
     const missingStep = training.missingStep || noFile || validation.missingStep
     if (missingStep) return this.#waitFor(missingStep)
     if (this.#readPlannedSettings() !== this.#plannedSettings || this.#part("plan").querySelector(".error")) this.#cancelPlan()
+    this.fields.start.disabled = !this.#buildRequest().model  // the run repeats the preview's checks
     this.#part("preview").ariaBusy = true
     this.#part("plan").ariaBusy = !this.#plannedSettings
     this.#timer = setTimeout(() => this.#showPreviewAndPlan(signal), NewRunForm.#DELAY_MS)
@@ -137,8 +143,7 @@ class NewRunForm extends HTMLElement {
     const plan = this.#part("plan")
     const json = this.#buildRequest()
     const settings = this.#readPlannedSettings()  // now, because the Hub ID can change while the preview loads
-    if (!preview.querySelector(".yaml")) this.#showNote("preview", "Checking all rows…")
-    if (json.model) await showFragment(preview, "views/new/preview", {json, signal})
+    if (json.model) await this.#showPreview(json, signal)
     else this.#showNote("preview", "Type the model's Hub ID, then press Enter.")
     if (signal.aborted) return
     preview.ariaBusy = plan.ariaBusy = false
@@ -156,28 +161,43 @@ class NewRunForm extends HTMLElement {
     await showFragment(plan, path, {json, signal: this.#planning.signal})
   }
 
-  async #start() {
-    this.#cancelUpdate()
-    this.#cancelPlan()
-    this.fields.start.disabled = true
+  async #showPreview(json, signal) {
+    const preview = this.#part("preview")
+    if (!preview.querySelector(".yaml")) this.#showNote("preview", "Checking all rows…")
     try {
-      const job = await (await call("v1/fine_tuning/jobs", {json: this.#buildRequest()})).json()
-      sessionStorage.removeItem(this.#draftKey)
-      location.hash = `#/run?${new URLSearchParams({name: job.run})}`
+      preview.replaceChildren(await fetchFragment("views/new/preview", {json, signal}))
     } catch (error) {
-      showError(this.#part("start"), error)
-      this.fields.start.disabled = false
+      if (signal.aborted) return
+      showError(preview, error)
+      if (!error.status) this.#timer = setTimeout(() => this.#scheduleUpdate(), NewRunForm.#RETRY_MS)  // no connection
     }
   }
 
-  // Returns the body of `POST /v1/fine_tuning/jobs`. Empty controls are undefined, so JSON omits them.
+  // By the time the server answers, the user may have left this form and begun another.
+  async #start() {
+    const draft = sessionStorage.getItem(this.#draftKey)
+    this.form.inert = true
+    this.#showNote("start", "Starting…")
+    try {
+      const {run} = await (await call("views/new/start", {json: this.#buildRequest()})).json()
+      if (sessionStorage.getItem(this.#draftKey) === draft) sessionStorage.removeItem(this.#draftKey)
+      if (this.isConnected) location.hash = `#/run?${new URLSearchParams({name: run})}`
+    } catch (error) {
+      this.form.inert = false
+      showError(this.#part("start"), error)
+      this.fields.start.focus()
+    }
+  }
+
+  // Returns a JobRequest. Empty controls are undefined, so JSON omits them.
   #buildRequest() {
     const read = (...names) => Object.fromEntries(names.map(name => {
-      const {value, placeholder, dataset, disabled} = this.fields[name]
+      const {value, placeholder, dataset, disabled, inputMode} = this.fields[name]
       if (value === "" || disabled) return [name, undefined]
       if (!("number" in dataset)) return [name, value]
       if (["", placeholder].includes(value.trim()) && !Number.isFinite(parseFloat(value))) return [name, undefined]
-      return [name, Number.isFinite(Number(value)) ? Number(value) : value]  // the server explains a mistyped number
+      const isNumber = Number.isFinite(Number(value)) && !(inputMode === "numeric" && value.includes("."))  // 1.000 isn't 1
+      return [name, isNumber ? Number(value) : value]  // the server explains a mistyped number
     }))
     const type = this.fields.method.value
     const [training, validation] = this.files

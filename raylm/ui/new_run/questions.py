@@ -1,5 +1,5 @@
-"""Finds what the form has to ask before an upload can be read: its sheet, its encoding, what a text file holds,
-or what to do with unclear rows."""
+"""Finds what the form has to ask before an upload can be read: its sheet, encoding, separator and header, what a
+text file holds, or what to do with unclear rows."""
 
 import codecs
 from collections.abc import Mapping
@@ -12,15 +12,17 @@ from raylm.storage.text import START_BYTES, decode_start, find_encoding
 from raylm.ui.fine_tuning.request import ENCODINGS, FileLayout
 from raylm.ui.fine_tuning.settings import list_upload_sheets
 from raylm.ui.folder import RequestError
-from raylm.ui.new_run.advice import choose_advice
+from raylm.ui.new_run.advice import explain_error
 from raylm.ui.new_run.first_rows import FirstRows, describe_upload, read_upload_start
 
 _CHOICES = {
+    "separator": {"comma": "comma", "semicolon": "semicolon", "tab": "tab", "pipe": "pipe"},
+    "first_row": {"header": "column names", "data": "an example: there's no header"},
     "hidden_rows": {"skip": "skip them", "keep": "use them too"},
     "null_cells": {"empty": "treat them as empty", "text": "use the word as text"},
     "python_literals": {"json": "convert them to JSON", "text": "use them as they are"},
 }
-"""Setting for unclear rows -> its values, with their labels."""
+"""One of the SHEET_CHOICES -> its values, with their labels."""
 _CHUNK_BYTES = 2**20
 _NUM_TABLE_LINES = 20
 
@@ -34,7 +36,8 @@ class UploadView:
         sheets: The sheets to choose from, if there are several.
         is_text: Whether it's a document or lines, without columns.
         may_be_table: Whether it's a text file whose lines look like rows.
-        choices: The settings for unclear rows that apply, with the label of each value.
+        choices: The SHEET_CHOICES that apply, with the label of each value.
+        open_choice: The one that has to be answered next, or "".
         start: None for a text file, and until the rows can be read.
         problem: Why the rows can't be read with these answers.
     """
@@ -45,6 +48,7 @@ class UploadView:
     is_text: bool
     may_be_table: bool
     choices: dict[str, dict[str, str]] = field(default_factory=dict)
+    open_choice: str = ""
     start: FirstRows | None = None
     problem: str = ""
 
@@ -53,12 +57,12 @@ def inspect_upload(path: Path, answers: Mapping[str, str]) -> UploadView:
     """Returns an upload's questions, and its first rows once they're answered.
 
     Args:
-        answers: By field of FileLayout. Those that don't apply are ignored, because they may be for an earlier upload.
+        answers: By field of FileLayout. Those that don't apply are ignored, since a cloned API request may have them.
 
     Raises:
         RaylmError: The file can't be used, whatever the user chooses.
     """
-    from raylm.data.files.readers import TEXT_SUFFIXES
+    from raylm.data.files.readers import SHEET_SUFFIXES, TEXT_SUFFIXES
     from raylm.data.files.spreadsheets import looks_like_table
 
     sheets = list_upload_sheets(path)
@@ -76,20 +80,24 @@ def inspect_upload(path: Path, answers: Mapping[str, str]) -> UploadView:
     )
     if is_text or (view.sheets and not layout.sheet):
         return view
+    if path.suffix in SHEET_SUFFIXES:
+        for name in ["first_row"] if sheets else ["separator", "first_row"]:
+            view = _ask(view, name, answers)
     try:
-        if _has_hidden_rows(path, layout):
-            view = _ask(view, "hidden_rows", answers)
-            if not view.layout.hidden_rows:
-                return view
+        if name := _find_open_choice(path, view.layout):
+            view = _ask(view, name, answers)
+            if not getattr(view.layout, name):
+                return replace(view, open_choice=name)
         for name in _find_unclear_cells(path, view.layout.model_dump_json()):
             view = _ask(view, name, answers)
-        return replace(view, start=read_upload_start(path, view.layout))
+        start = read_upload_start(path, view.layout)
+        return replace(view, start=start, open_choice="first_row" if start.may_lack_header else "")
     except (DataError, RequestError) as error:
         if not (view.sheets or needs_encoding or view.choices):
             raise
         if needs_encoding and not layout.encoding:  # the form asks for it
             return view
-        return replace(view, problem=f"The file {error.problem} {choose_advice(error)}".rstrip())
+        return replace(view, problem=explain_error(error))
 
 
 def _ask(view: UploadView, name: str, answers: Mapping[str, str]) -> UploadView:
@@ -99,7 +107,8 @@ def _ask(view: UploadView, name: str, answers: Mapping[str, str]) -> UploadView:
     return replace(view, layout=layout, choices=view.choices | {name: _CHOICES[name]})
 
 
-def _has_hidden_rows(path: Path, layout: FileLayout) -> bool:
+def _find_open_choice(path: Path, layout: FileLayout) -> str:
+    """Returns the setting without which no row can be read, or ""."""
     from raylm.data.detection.choices import check_choices
 
     try:
@@ -107,8 +116,8 @@ def _has_hidden_rows(path: Path, layout: FileLayout) -> bool:
     except DataError as error:
         if not error.overrides:
             raise
-        return True
-    return False
+        return error.overrides[0].partition("=")[0]
+    return ""
 
 
 @lru_cache(maxsize=64)  # an upload never changes

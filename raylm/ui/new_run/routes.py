@@ -1,28 +1,30 @@
-"""The view `new`, and the parts that its scripts load into it. None of them writes to the runs folder."""
+"""The view `new`, and the parts that its scripts load into it. Only `start` writes to the runs folder."""
 
 import asyncio
 import logging
 import time
+from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 from tempfile import TemporaryDirectory, TemporaryFile
 from typing import TYPE_CHECKING, Annotated, get_args
 
 from fastapi import APIRouter, Query, Request
 from fastapi.concurrency import run_in_threadpool
-from fastapi.responses import HTMLResponse
+from fastapi.responses import HTMLResponse, JSONResponse
 from pydantic import JsonValue, TypeAdapter
 
 from raylm.cluster.discovery import ADDRESS_VARIABLE, LOCAL
 from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.config.ui import UiConfig
-from raylm.errors import DataError, RaylmError
+from raylm.errors import ConfigError, DataError, RaylmError, RunDirError
 from raylm.evaluation.comparison.statistics import MIN_ROWS
 from raylm.optim.registry import OPTIMIZERS
 from raylm.reports.pages.render import render
 from raylm.ui.fine_tuning.fields import LABELS
 from raylm.ui.fine_tuning.job_state import FineTuneJob
-from raylm.ui.fine_tuning.jobs import choose_run_dir, find_job
+from raylm.ui.fine_tuning.jobs import choose_run_dir, create_job, find_job
 from raylm.ui.fine_tuning.recipes import (
     DEFAULT_RECIPE,
     LORA_RECIPES,
@@ -32,10 +34,10 @@ from raylm.ui.fine_tuning.recipes import (
     list_models,
 )
 from raylm.ui.fine_tuning.request import ENCODINGS, ColumnKey, FileLayout, JobRequest
-from raylm.ui.fine_tuning.settings import CheckedJob, check_job
+from raylm.ui.fine_tuning.settings import CheckedJob, build_settings, check_job, format_yaml
 from raylm.ui.fine_tuning.uploads import SUFFIXES, UploadStore
 from raylm.ui.folder import RequestError
-from raylm.ui.new_run.advice import NOTES, advise_to_fit
+from raylm.ui.new_run.advice import LONG_ROWS, NOTES, advise_to_fit
 from raylm.ui.new_run.questions import inspect_upload
 from raylm.ui.process import read_error, read_output, read_tail, start_command
 from raylm.utils.formatting import format_gib, split_sentences
@@ -76,6 +78,7 @@ def create_router(config: UiConfig) -> APIRouter:
             lora_recipes=LORA_RECIPES,
             labels=LABELS,
             original=job.record.run_name if job else None,
+            auto_values=_read_auto_values(job) if job else {},
             layouts=[layout.model_dump(include=set(FileLayout.model_fields)) for layout in layouts],
             values=_read_form_values(job) if job else {"eval_ratio": _DEFAULT_EVAL_RATIO},
         )
@@ -92,6 +95,7 @@ def create_router(config: UiConfig) -> APIRouter:
         except RaylmError as error:
             error.where = store.replace_path(error.where, upload)
             raise
+        view = replace(view, problem=store.replace_path(view.problem, upload))
         return render(
             "ui/new_run/rows.html.jinja", view=view, keys=get_args(ColumnKey), encodings=ENCODINGS, labels=LABELS
         )
@@ -107,7 +111,7 @@ def create_router(config: UiConfig) -> APIRouter:
             spans = join_spans([text for _, text, _ in tokens], [is_trained for _, _, is_trained in tokens])
             rows.append((row, spans))
         run_dir = choose_run_dir(config, request)
-        yaml = checked.format_yaml(run_dir)
+        yaml = format_yaml(checked.settings, run_dir)
         return render(
             "ui/new_run/preview.html.jinja",
             checked=checked,
@@ -118,6 +122,7 @@ def create_router(config: UiConfig) -> APIRouter:
             wanted_name=request.suffix,
             min_verdict_rows=MIN_ROWS,
             wordings=NOTES,
+            long_rows_advice=LONG_ROWS,
             split_sentences=split_sentences,
         )
 
@@ -128,10 +133,16 @@ def create_router(config: UiConfig) -> APIRouter:
                 return ""
             checked = await run_in_threadpool(check_job, config, request)
             run_dir = await run_in_threadpool(choose_run_dir, config, request)
-            plan = await _compute_plan(checked.format_yaml(run_dir), config.cluster_address, gpu_memory_gib, connection)
+            yaml = format_yaml(checked.settings, run_dir)
+            plan = await _compute_plan(yaml, config.cluster_address, gpu_memory_gib, connection)
         if plan is None:
             return ""
         return render("ui/new_run/plan.html.jinja", plan=plan, gib=format_gib, advise_to_fit=advise_to_fit)
+
+    @router.post("/start", response_class=JSONResponse)
+    def start_run(request: JobRequest) -> dict[str, str]:
+        """Unlike the API, doesn't wait for the rows to be checked, because the user may leave the page."""
+        return {"run": create_job(config, request, build_settings(config, request)).record.run_name}
 
     return router
 
@@ -157,6 +168,20 @@ def _read_form_values(job: FineTuneJob) -> dict[str, JsonValue]:
     if request.options.learning_rate_multiplier:  # only the API has it
         values["learning_rate"] = load_config(TrainConfig, job.folder.yaml).optimizer.learning_rate
     return values
+
+
+def _read_auto_values(job: FineTuneJob) -> dict[str, float]:
+    """Returns what a job's run chose for the values that depend on each other, by control name."""
+    chosen = {}
+    with suppress(ConfigError, RunDirError):  # it may not have started
+        settings = job.run.read_settings()
+        chosen = {
+            "n_epochs": settings.training.num_epochs,
+            "batch_size": settings.training.global_batch_size,
+            "learning_rate": settings.optimizer.learning_rate,
+        }
+    given = _read_form_values(job)
+    return {name: value for name, value in chosen.items() if name not in given and isinstance(value, int | float)}
 
 
 async def _compute_plan(

@@ -1,17 +1,20 @@
 """The form in Chromium. No plan is computed: tests/e2e/test_web_page.py does that."""
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
-from playwright.sync_api import Route, expect
+from playwright.sync_api import Page, Route, expect
 
 import raylm
+from raylm.ui.fine_tuning.jobs import find_job_of_run
 from tests.data.support import write_rows
 from tests.support.ports import free_port
 from tests.support.workbooks import build_workbook
-from tests.ui.api import make_chats, open_api
+from tests.ui.api import make_chats, occupy_machine, open_api
 from tests.ui.browser import open_page
-from tests.ui.folders import write_job
+from tests.ui.folders import write_job, write_run
 
 pytestmark = pytest.mark.slow
 
@@ -130,6 +133,7 @@ def test_the_form_follows_its_own_advice_and_loses_nothing(tmp_path: Path, tiny_
 
         page.get_by_label("Upload a validation set").set_input_files(tmp_path / "valid.xlsx")
         page.get_by_label("Sheet").select_option("New")
+        page.locator("#validation_file").get_by_label("First row").select_option("header")
         page.get_by_label("Role of Frage").select_option("prompt")
         page.get_by_label("Role of Antwort").select_option("response")
         page.get_by_label("Upload a CSV").set_input_files(tmp_path / "photo.csv")
@@ -138,9 +142,13 @@ def test_the_form_follows_its_own_advice_and_loses_nothing(tmp_path: Path, tiny_
         assert not list(tmp_path.glob(".raylm-ui/files/*/photo.csv"))
 
         page.get_by_label("Run name").fill("客服")
-        page.get_by_label("Learning rate").fill("2e-")
+        page.get_by_label("Learning rate").fill("0,001")
+        page.get_by_label("Max steps").fill("1.000")
         page.reload()
-        page.get_by_text("Learning rate: Input should be a valid number").wait_for()
+        page.get_by_text("Learning rate: Input should be a valid number. Write it like 0.001").wait_for()
+        page.get_by_text("Max steps: Input should be a valid integer").wait_for()
+        page.get_by_label("Max steps").fill("1000")
+        page.get_by_text("Max steps: Input should be a valid integer").wait_for(state="detached")
         expect(start).to_be_disabled()
         page.get_by_label("Learning rate").fill("2e-4")
         for text in ("客服", "encoding: cp1252", "sheet: New", "prompt: Frage", "on_bad_row: quarantine"):
@@ -180,3 +188,115 @@ def test_a_hub_id_typed_during_a_preview_gets_its_own_plan(tmp_path: Path) -> No
             with page.expect_request("**/plan") as sent:
                 previews[model].fulfill(content_type="text/html", body=valid_preview)
             assert sent.value.post_data_json["model"] == model
+
+
+@contextmanager
+def open_form(folder: Path, *models: Path) -> Iterator[Page]:
+    """Yields the page of runs. A preview is never answered, like one of a huge file."""
+    with raylm.serve_ui(folder, {"port": free_port(), "models": list(map(str, models))}) as ui, open_page() as page:
+        page.route("**/plotly.min.js", lambda route: route.abort())
+        page.route("**/preview", lambda route: None)
+        page.goto(ui.login_url)
+        yield page
+
+
+def upload(page: Page, name: str, text: str, encoding: str = "utf-8") -> None:
+    page.get_by_label("Upload a CSV").set_input_files(
+        {"name": name, "mimeType": "text/csv", "buffer": text.encode(encoding)}
+    )
+    expect(page.locator("#training_file .upload-menu option:checked")).to_contain_text(name, timeout=60_000)
+    expect(page.get_by_label("Upload a CSV")).to_be_enabled(timeout=60_000)
+
+
+def test_start_queues_the_run_at_once_and_leaves_the_next_form_alone(tmp_path: Path, tiny_model_dir: Path) -> None:
+    with open_api(tmp_path) as api, open_form(tmp_path, tiny_model_dir) as page, occupy_machine(api):
+        page.get_by_role("link", name="New run").click()
+        upload(page, "a.csv", "prompt,response\nHi,Hello\n")
+        page.get_by_label("Run name").fill("first")
+        page.get_by_role("button", name="Start").click()
+        page.get_by_role("button", name="Stop").wait_for()
+        assert find_job_of_run(api.config, "first").state == "queued"
+
+        held: list[Route] = []
+        page.route("**/start", lambda route: held.append(route))
+        page.get_by_role("link", name="New run").click()
+        expect(page.get_by_label("Run name")).to_have_value("")
+        upload(page, "b.csv", "prompt,response\nHi,Hello\n")
+        page.get_by_role("button", name="Start").click()
+        page.get_by_text("Starting…").wait_for()
+        page.get_by_role("link", name="Runs").click()
+        page.get_by_role("link", name="first").wait_for()
+        page.get_by_role("link", name="New run").click()
+        page.get_by_label("Run name").fill("third")
+        with page.expect_event("requestfinished", lambda request: request.url.endswith("/start")):
+            held[0].fulfill(json={"run": "second"})
+        page.reload()
+        expect(page.get_by_label("Run name")).to_have_value("third")
+
+
+def test_a_clone_starts_from_its_run_and_says_what_may_change(tmp_path: Path) -> None:
+    with open_api(tmp_path) as api:
+        file_id = api.upload(TABLE, "train.csv")
+    columns = {"prompt": "body", "response": "reply"}
+    write_job(tmp_path, training_file=file_id, columns=columns, ignored_columns=["title"], lora_rank=4).append("paused")
+    write_run(tmp_path / "mine", [], {"num_epochs": 3.6, "global_batch_size": 1})
+    with open_form(tmp_path) as page:
+        page.get_by_role("link", name="mine").click()
+        page.get_by_role("link", name="Clone run").click()
+        page.get_by_text("On auto, mine used epochs 3.6 and batch size 1").wait_for()
+        page.get_by_label("LoRA rank").fill("32")
+        page.get_by_label("Role of title").select_option("response")
+        page.go_back()
+        page.get_by_role("link", name="Clone run").wait_for()
+        page.go_forward()
+        expect(page.get_by_label("LoRA rank")).to_have_value("32")
+        page.go_back()
+        page.get_by_role("link", name="Clone run").click()
+        expect(page.get_by_label("Role of reply")).to_have_value("response")
+        expect(page.get_by_label("Role of title")).to_have_value("")
+        expect(page.get_by_label("LoRA rank")).to_have_value("4")
+
+
+def test_a_table_can_be_corrected_and_a_new_file_starts_clean(tmp_path: Path) -> None:
+    with open_form(tmp_path) as page:
+        page.get_by_role("link", name="New run").click()
+        start = page.get_by_role("button", name="Start")
+        upload(page, "prices.csv", "Text;Preis, netto\n" + "Äpfel;1,50\n" * 3, "cp1252")
+        page.get_by_label("Encoding").select_option("cp1252")
+        expect(page.get_by_label("Separator")).to_contain_text("more than one fits")
+        expect(start).to_be_disabled()
+        page.get_by_label("Separator").select_option("semicolon")
+        page.get_by_label("Role of Text").select_option("prompt")
+        page.get_by_label("Role of Preis, netto").select_option("response")
+        expect(start).to_be_enabled()
+
+        upload(page, "russian.csv", "question,answer,Text\nПривет?,Да.,x\n", "cp1251")
+        expect(page.get_by_label("Encoding")).to_have_value("")
+        expect(page.get_by_label("Separator")).to_have_value("")
+        expect(start).to_be_disabled()
+        page.get_by_label("Encoding").select_option("cp1251")
+        page.get_by_role("cell", name="Привет?").wait_for()
+        expect(page.get_by_label("Role of question")).to_have_value("prompt")
+        expect(page.get_by_label("Role of Text")).to_have_value("")
+
+        upload(page, "bare.csv", "Is it open today?,Yes.,Go away.\nWhere is it?,Here.,Guess.\n")
+        expect(page.get_by_label("First row")).to_contain_text("it looks like an example")
+        page.get_by_label("First row").select_option("data")
+        for number, role in enumerate(("prompt", "chosen", "rejected"), 1):
+            page.get_by_label(f"Role of column_{number}").select_option(role)
+        expect(page.get_by_role("cell", name="Is it open today?")).to_be_visible()
+        expect(page.get_by_label("Objective")).to_have_value("dpo")
+
+
+def test_the_preview_recovers_from_a_network_cut(tmp_path: Path, tiny_model_dir: Path) -> None:
+    with open_form(tmp_path, tiny_model_dir) as page:
+        page.route("**/views/new/plan", lambda route: None)
+        page.route("**/preview", lambda route: route.abort())
+        page.get_by_role("link", name="New run").click()
+        upload(page, "a.csv", 'prompt,"Zeile\r\nzwei"\r\nHi,Hello\r\n')
+        page.get_by_label("Role of prompt").select_option("prompt")
+        page.get_by_label("Role of Zeile").select_option("response")
+        page.get_by_text("Can't reach the server").wait_for()
+        page.unroute("**/preview")
+        expect(page.locator(".tokens mark")).to_contain_text("Hello", timeout=120_000)
+        expect(page.get_by_role("button", name="Start")).to_be_enabled()

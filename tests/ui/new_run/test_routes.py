@@ -16,14 +16,14 @@ from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.config.ui import UiConfig
 from raylm.ui.fine_tuning.fields import LABELS
-from raylm.ui.fine_tuning.jobs import find_job
+from raylm.ui.fine_tuning.jobs import find_job, find_job_of_run
 from raylm.ui.fine_tuning.request import JobRequest
 from raylm.ui.new_run.advice import advise_to_fit
 from raylm.ui.new_run.routes import _compute_plan
 from tests.reports.pages.parsing import NASTY, Page
 from tests.support.workbooks import build_workbook
 from tests.ui.api import Api, connect, make_chats, make_pairs, occupy_machine, open_api
-from tests.ui.folders import write_job
+from tests.ui.folders import write_job, write_run
 
 TICKETS = "ticket_id,customer_message,agent_reply\n" + "".join(
     f"{number},Where is <b>order</b> {number}?,It has left our warehouse.\n" for number in range(10)
@@ -190,9 +190,79 @@ def test_a_job_reads_the_chosen_sheet_but_no_hidden_one(api: Api) -> None:
         assert "Set sheet to one of 'Old', 'New'." in post_preview(api, file_id, **fields)
 
 
-def find_answers(rows: str) -> dict[str, bool]:
-    """Returns the value of each option in a file's questions, and whether it's selected."""
-    return {option["value"]: "selected" in option for option in Page(rows).find("option") if option.get("value")}
+def find_answers(rows: str, name: str) -> dict[str, bool]:
+    """Returns the value of each option in one of a file's questions, and whether it's selected."""
+    (menu,) = re.findall(f'<select data-choice="{name}".*?</select>', rows, re.DOTALL)
+    return {option["value"]: "selected" in option for option in Page(menu).find("option") if option.get("value")}
+
+
+def list_questions(rows: str, *, only_required: bool = False) -> list[str]:
+    menus = [menu for menu in Page(rows).find("select") if "data-choice" in menu]
+    return [menu["data-choice"] for menu in menus if "required" in menu or not only_required]
+
+
+@pytest.mark.parametrize(
+    ("table", "name", "value", "columns"),
+    [
+        ("Produkt;Preis, netto\n" + "Apfel;1,50\n" * 3, "separator", "semicolon", ["Produkt", "Preis, netto"]),
+        ('Is it open today?,No.\nApfel,"1,50"\nWhy not?,Sunday.\n', "first_row", "data", ["column_1", "column_2"]),
+    ],
+)
+def test_the_form_and_the_api_ask_how_to_read_a_table(
+    api: Api, table: str, name: str, value: str, columns: list[str]
+) -> None:
+    file_id = api.upload(table, "a.csv")
+    assert list_questions(api.http.get(f"/views/new/rows?file={file_id}").text, only_required=True) == [name]
+    with pytest.raises(BadRequestError, match=f"a.csv.*Set {name}={value}" if name == "separator" else "like data"):
+        api.create(file_id)
+    rows = api.http.get(f"/views/new/rows?file={file_id}&{name}={value}").text
+    assert not list_questions(rows, only_required=True)
+    assert re.findall('data-column="(.*?)"', rows) == columns
+    preview = post_preview(api, file_id, columns={"prompt": columns[0], "response": columns[1]}, **{name: value})
+    assert "<dt>Rows</dt><dd>3</dd>" in preview
+    assert "<mark>1,50" in preview
+
+
+@pytest.mark.parametrize(
+    ("table", "problem"),
+    [
+        ("prompt,response\n", "a.csv: has no rows. Add examples"),
+        ('prompt,response\na,b\n"c,d\ne,f\n', "a.csv: line 3: a quote opens"),
+        ("prompt,response\n" + "a,b,c,d\n" * 3, "a.csv: row 2: has 4 values for 2 columns. No row can be read. Check"),
+        ("yes,yes\nno,yes\n", "a.csv: two columns have the same name"),
+    ],
+)
+def test_a_table_that_cannot_be_read_can_be_corrected(api: Api, table: str, problem: str) -> None:
+    rows = api.http.get(f"/views/new/rows?file={api.upload(table, 'a.csv')}").text
+    assert f'role="alert">{problem}' in rows
+    assert list_questions(rows) == ["separator", "first_row"]
+
+
+def test_start_leaves_the_rows_to_the_run_but_the_api_checks_them(api: Api) -> None:
+    file_id = api.upload("prompt,response\nHi,Hello\nHi,Hello,you\n", "a.csv")
+    request = {"model": api.config.models[0], "training_file": file_id, "suffix": "mine"}
+    with occupy_machine(api):
+        with pytest.raises(BadRequestError, match="row 3: has 3 values"):
+            api.create(file_id)
+        assert api.http.post("/views/new/start", json={**request, "model": "/etc"}).status_code == 400
+        assert api.http.post("/views/new/start", json=request).json() == {"run": "mine"}
+        assert find_job_of_run(api.config, "mine").state == "queued"
+
+
+def test_a_clone_says_what_its_run_chose(api: Api) -> None:
+    job = write_job(api.folder, learning_rate=0.002)
+    assert "On auto" not in api.http.get(f"/views/new?clone={job.path.name}").text
+    write_run(api.folder / "mine", [], {"num_epochs": 3.6, "global_batch_size": 1, "learning_rate": 0.002})
+    text = " ".join(api.http.get(f"/views/new?clone={job.path.name}").text.split())
+    assert "On auto, mine used epochs 3.6 and batch size 1. Values on auto are chosen again" in text
+
+
+@pytest.mark.parametrize(("prompt", "response"), [("question", "answer"), ("Prompt", "Response")])
+def test_an_empty_answer_column_is_named(api: Api, prompt: str, response: str) -> None:
+    file_id = api.upload(f"{prompt},{response}\n" + "Is it open today?,\n" * 3, "a.csv")
+    assert find_roles(api.http.get(f"/views/new/rows?file={file_id}").text) == ["prompt", "response"]
+    message = post_preview(api, file_id, columns={"prompt": prompt, "response": response})
+    assert f"has no text in the column {response}" in message
 
 
 @pytest.mark.parametrize(
@@ -209,7 +279,7 @@ def test_unclear_rows_need_a_choice(api: Api, name: str, answer: str, trained: d
     columns = {"prompt": "x", "response": "y"}
     rows = api.http.get(f"/views/new/rows?file={file_id}").text
     assert f'data-choice="{name}"' in rows
-    assert find_answers(rows) == dict.fromkeys(trained, False)
+    assert find_answers(rows, name) == dict.fromkeys(trained, False)
     assert post_preview(api, file_id, columns=columns).endswith(f"choose what to do with “{LABELS[name]}”.")
     with pytest.raises(BadRequestError, match=f"a.xlsx.*Set {name}=") as refusal:
         api.create(file_id, columns=columns)
@@ -217,7 +287,7 @@ def test_unclear_rows_need_a_choice(api: Api, name: str, answer: str, trained: d
 
     for value, text in trained.items():
         rows = api.http.get(f"/views/new/rows?file={file_id}&{name}={value}").text
-        assert find_answers(rows) == {other: other == value for other in trained}
+        assert find_answers(rows, name) == {other: other == value for other in trained}
         assert 'data-column="y"' in rows
         preview = html.unescape(post_preview(api, file_id, columns=columns, **{name: value}))
         assert f"<dt>Rows</dt><dd>{21 if text else 20}</dd>" in preview
@@ -234,16 +304,20 @@ def test_unclear_rows_need_a_choice(api: Api, name: str, answer: str, trained: d
 
 def test_only_choices_that_change_the_file_are_offered(api: Api) -> None:
     stale = "hidden_rows=keep&null_cells=other"
-    assert "data-choice" not in api.http.get(f"/views/new/rows?file={api.upload(TICKETS, 'a.csv')}&{stale}").text
+    rows = api.http.get(f"/views/new/rows?file={api.upload(TICKETS, 'a.csv')}&{stale}").text
+    assert list_questions(rows) == ["separator", "first_row"]
+    assert not list_questions(rows, only_required=True)
+    assert not list_questions(api.http.get(f"/views/new/rows?file={api.upload(make_chats(2))}&separator=tab").text)
     late = api.upload("prompt,response\n" + "Hi,Hello.\n" * 6000 + "Hi,NULL\n", "a.csv")
-    assert find_answers(api.http.get(f"/views/new/rows?file={late}&{stale}").text) == {"empty": False, "text": False}
+    rows = api.http.get(f"/views/new/rows?file={late}&{stale}").text
+    assert find_answers(rows, "null_cells") == {"empty": False, "text": False}
 
 
 def test_a_choice_that_leaves_no_rows_can_be_changed(api: Api) -> None:
     file_id = upload(api, "a.xlsx", build_workbook({"A": [["prompt", "response"], ["Hi", "Yo"]]}, hidden_rows=[2]))
     rows = api.http.get(f"/views/new/rows?file={file_id}&hidden_rows=skip").text
     assert 'class="error"' in rows
-    assert find_answers(rows) == {"skip": True, "keep": False}
+    assert find_answers(rows, "hidden_rows") == {"skip": True, "keep": False}
 
 
 @pytest.mark.parametrize(
@@ -253,8 +327,7 @@ def test_a_choice_that_leaves_no_rows_can_be_changed(api: Api) -> None:
         ("a.txt", b"\x89PNG\r\n\x1a\n\0\0\0\rIHDR", "isn't a text file"),
         ("a.csv", b"PK\x03\x04\0\xff", "Rename it to end with .xlsx"),
         ("a.csv", b"<!DOCTYPE html>\n<p>Sign in</p>", "is a web page"),
-        ("a.csv", b"prompt,response\n", "has no rows. Add examples"),
-        ("a.csv", b'prompt,response\na,b\n"c,d\ne,f\n', "line 3: a quote opens"),
+        ("a.json", b'[{"text": "cut', "not valid JSON: Unterminated string starting here."),
     ],
 )
 def test_an_unusable_file_is_explained(api: Api, name: str, content: bytes, problem: str) -> None:
