@@ -48,7 +48,7 @@ def _respond_with_error(request: Request, error: RaylmError) -> Response:
 
 def _explain_for_api(error: RaylmError) -> str:
     """Returns the command line's message, followed by the request fields that have other names there."""
-    if isinstance(error, ColumnsError):
+    if isinstance(error, ColumnsError) and not error.overrides:
         example = f", such as {json.dumps(error.columns, ensure_ascii=False)}" if error.columns else ""
         return f"{error.where}: {error.problem} Set the request's columns field to the column for each role{example}."
     if isinstance(error, DataError) and not error.overrides:

@@ -72,7 +72,9 @@ def check_layout(files: Sequence[SourceFile], parse: Parse, kind: str) -> None:
                 mapping = _format_mapping(dict.fromkeys(_KEYS[kind], "NAME"), file.column_syntax)
                 remedy = f"Set first_row=data, or add the header {','.join(_KEYS[kind])}. "
                 remedy += f"If it already is the header, set {mapping}."
-                raise ColumnsError(format_path(file.path), problem, remedy)
+                error = ColumnsError(format_path(file.path), problem, remedy)
+                error.overrides = ["first_row=data"]
+                raise error
             if name := find_examples_column(rows, file.columns):
                 raise _explain_examples(where, name, file)
             raise _advise(where, problem, file, parse, kind)

@@ -98,9 +98,7 @@ def _read_sheet(path: str, options: ReadOptions) -> Iterator[RawRow]:
     text, separators, workbook = open_sheet(path, options)
     with text:
         stored = read_sheet_cells(workbook, options.sheet) if workbook else None
-        rows, _ = split_sheet(
-            text, separators, may_guess=options.separator == "guess", has_header=options.first_row != "data"
-        )
+        rows, _ = split_sheet(text, separators, may_guess=options.separator == "guess", has_header=options.has_header)
         for index, (number, header, texts) in enumerate(rows):
             values = stored[number - 1] if stored else list(map(str, texts))
             yield _CellRow(index, number, None, cells=_name_cells(_pair_cells(header, texts, values)))

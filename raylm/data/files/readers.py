@@ -110,6 +110,11 @@ class ReadOptions:
     null_cells: str | None = None
     python_literals: str | None = None
 
+    @property
+    def has_header(self) -> bool:
+        """Whether a sheet's first row names its columns."""
+        return self.first_row != "data"
+
 
 Readers = Mapping[str, Callable[[str, ReadOptions], Iterator[RawRow]]]
 
@@ -293,7 +298,10 @@ def open_sheet(path: str, options: ReadOptions) -> tuple[TextIO, str, bytes]:
     if get_suffix(path) in WORKBOOK_SUFFIXES:
         with open_bytes(path) as packed:
             content = packed.read(MAX_UNPACKED_BYTES + 1)
-        return export_sheet(content, options.sheet, plain=options.plain, hidden_rows=options.hidden_rows), ",", content
+        text = export_sheet(
+            content, options.sheet, plain=options.plain, hidden_rows=options.hidden_rows, has_header=options.has_header
+        )
+        return text, ",", content
     stream, encoding, start = _open_text(path, options)
     is_misnamed = "\t" not in start and re.match(r"[^\r\n]*[,;]", start)
     separators = "\t" if get_suffix(path) == ".tsv" and not is_misnamed else "".join(SEPARATORS.values())
@@ -308,7 +316,7 @@ def _read_spreadsheet(path: str, options: ReadOptions) -> Iterator[RawRow]:
             text,
             separators,
             may_guess=options.separator == "guess",
-            has_header=options.first_row != "data",
+            has_header=options.has_header,
             null_cells=options.null_cells,
             python_literals=options.python_literals,
         )

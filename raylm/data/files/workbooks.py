@@ -49,7 +49,7 @@ class SheetCell(NamedTuple):
 
 
 def export_sheet(
-    content: bytes, name: str | None, *, plain: bool = False, hidden_rows: str | None = None
+    content: bytes, name: str | None, *, plain: bool = False, hidden_rows: str | None = None, has_header: bool = True
 ) -> io.StringIO:
     """Returns the named sheet as CSV, or by default the only visible sheet that has a header and rows.
 
@@ -59,7 +59,7 @@ def export_sheet(
     Raises:
         RowProblem: The workbook can't be read or is too large, or it isn't clear which sheet or rows are meant.
     """
-    return io.StringIO(_convert_sheet(content, name, plain, hidden_rows), newline="")
+    return io.StringIO(_convert_sheet(content, name, plain, hidden_rows, has_header), newline="")
 
 
 def read_sheet_cells(content: bytes, name: str | None) -> _Rows:
@@ -87,7 +87,7 @@ def list_sheets(content: bytes) -> list[str]:
 
 
 @lru_cache(maxsize=1)  # a command reads the first rows, and then all of them
-def _convert_sheet(content: bytes, name: str | None, plain: bool, hidden_rows: str | None) -> str:
+def _convert_sheet(content: bytes, name: str | None, plain: bool, hidden_rows: str | None, has_header: bool) -> str:
     (sheet, details), *others = sheets = _open_sheets(content, name)
     if others:
         remedy = f'Choose one, as in {{path: FILE, sheet: "{sheet.name}"}}, or hide the others in Excel.'
@@ -97,7 +97,8 @@ def _convert_sheet(content: bytes, name: str | None, plain: bool, hidden_rows: s
         _apply_formats(rows, details.formats)
     _fill_merged_cells(rows, sheet)
     filled = [index for index, cells in rows.items() if any(cell is not None and str(cell).strip() for cell in cells)]
-    hidden = [index for index in filled[1:] if index in details.hidden_rows]  # the header is needed either way
+    body = filled[1:] if has_header else filled  # a header is needed even if it's hidden
+    hidden = [index for index in body if index in details.hidden_rows]
     if hidden and hidden_rows is None:
         numbers = join_names(str(index + 1) for index in hidden)
         problem = f"has {format_count(len(hidden), 'row')} hidden by a filter or by hand: {numbers}."

@@ -97,6 +97,12 @@ def test_an_unquoted_comma_adds_no_column_to_a_table_without_a_header(tmp_path: 
     assert turns == ["has 3 values for 2 columns.", ["When?", "Now"], ["Why?", "Because"]]
 
 
+def test_a_hidden_first_row_is_skipped_unless_it_is_the_header(tmp_path: Path) -> None:
+    (tmp_path / "a.xlsx").write_bytes(build_workbook({"A": [["Who?", "Ann"], ["When?", "Now"]]}, hidden_rows=[1]))
+    config = configure(tmp_path / "a.xlsx", "first_row=data", "hidden_rows=skip", *NUMBERED)
+    assert read_turns(config) == [["When?", "Now"]]
+
+
 def test_convert_takes_both_choices(tmp_path: Path) -> None:
     (tmp_path / "a.csv").write_text(PRICES)
     paths = [str(tmp_path / "a.csv"), str(tmp_path / "a.jsonl")]

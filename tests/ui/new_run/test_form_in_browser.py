@@ -294,6 +294,8 @@ def test_the_preview_recovers_from_a_network_cut(tmp_path: Path, tiny_model_dir:
         page.route("**/preview", lambda route: route.abort())
         page.get_by_role("link", name="New run").click()
         upload(page, "a.csv", 'prompt,"Zeile\r\nzwei"\r\nHi,Hello\r\n')
+        page.get_by_label("First row").select_option("header")
+        expect(page.get_by_label("Upload a CSV")).to_be_enabled(timeout=60_000)
         page.get_by_label("Role of prompt").select_option("prompt")
         page.get_by_label("Role of Zeile").select_option("response")
         page.get_by_text("Can't reach the server").wait_for()

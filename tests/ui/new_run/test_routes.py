@@ -213,7 +213,7 @@ def test_the_form_and_the_api_ask_how_to_read_a_table(
 ) -> None:
     file_id = api.upload(table, "a.csv")
     assert list_questions(api.http.get(f"/views/new/rows?file={file_id}").text, only_required=True) == [name]
-    with pytest.raises(BadRequestError, match=f"a.csv.*Set {name}={value}" if name == "separator" else "like data"):
+    with pytest.raises(BadRequestError, match=f"a.csv.*Set {name}={value}"):
         api.create(file_id)
     rows = api.http.get(f"/views/new/rows?file={file_id}&{name}={value}").text
     assert not list_questions(rows, only_required=True)
