@@ -15,6 +15,7 @@ from raylm.ui.folder import InUseError, NotFoundError
 from raylm.ui.new_run.advice import explain_error
 
 _MAX_FAULTS = 10
+_NUMBER_HINTS = {"float_type": "Write it like 0.001 or 1e-3, without commas", "int_type": "Use digits only, as in 1000"}
 
 
 def add_error_handlers(app: FastAPI) -> None:
@@ -47,7 +48,7 @@ def _respond_with_error(request: Request, error: RaylmError) -> Response:
 
 def _explain_for_api(error: RaylmError) -> str:
     """Returns the command line's message, followed by the request fields that have other names there."""
-    if isinstance(error, ColumnsError):
+    if isinstance(error, ColumnsError) and not error.overrides:
         example = f", such as {json.dumps(error.columns, ensure_ascii=False)}" if error.columns else ""
         return f"{error.where}: {error.problem} Set the request's columns field to the column for each role{example}."
     if isinstance(error, DataError) and not error.overrides:
@@ -70,6 +71,8 @@ def _respond_to_invalid_request(request: Request, error: RequestValidationError)
     for index, fault in enumerate(faults):
         if fault["type"] == "extra_forbidden":
             problems[index] = "raylm does not support this field. Remove it"
+        elif fault["type"] in _NUMBER_HINTS and request.url.path.startswith("/views/new"):
+            problems[index] += f". {_NUMBER_HINTS[fault['type']]}"
     message = " ".join(f"{field}: {problem}." for field, problem in zip(fields, problems, strict=True))
     return make_error_response(400, message, param=fields[0])
 
