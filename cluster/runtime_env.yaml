@@ -6,7 +6,7 @@
 uv:
   packages:
     - -r /shared/raylm/requirements.txt
-    - /shared/raylm/raylm-0.10.0-py3-none-any.whl
+    - /shared/raylm/raylm-0.11.0-py3-none-any.whl
   # requirements.txt lists every dependency except Ray, which has to stay the cluster's own.
   uv_pip_install_options: [--no-deps, --compile-bytecode]
 config:

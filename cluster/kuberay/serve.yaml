@@ -37,7 +37,7 @@ spec:
         spec:
           containers:
             - name: head
-              image: raylm:0.10.0 # built with cluster/image/Dockerfile and DEVICE=gpu; prefix it with your registry
+              image: raylm:0.11.0 # built with cluster/image/Dockerfile and DEVICE=gpu; prefix it with your registry
               env: &env
                 - {name: HF_TOKEN, valueFrom: {secretKeyRef: {name: raylm-hf-token, key: token, optional: true}}}
                 - {name: VLLM_API_KEY, valueFrom: {secretKeyRef: {name: raylm-api-key, key: key}}}
@@ -77,7 +77,7 @@ spec:
           spec:
             containers:
               - name: worker
-                image: raylm:0.10.0
+                image: raylm:0.11.0
                 env: *env
                 volumeMounts: *mounts
                 resources:

@@ -29,7 +29,7 @@ spec:
         spec:
           containers:
             - name: head
-              image: raylm:0.10.0 # built with cluster/image/Dockerfile and DEVICE=gpu; prefix it with your registry
+              image: raylm:0.11.0 # built with cluster/image/Dockerfile and DEVICE=gpu; prefix it with your registry
               env: &env
                 - {name: HF_TOKEN, valueFrom: {secretKeyRef: {name: raylm-hf-token, key: token, optional: true}}}
                 - {name: RAY_JOB_STOP_WAIT_TIME_S, value: "600"} # time to save a checkpoint after `ray job stop`
@@ -52,7 +52,7 @@ spec:
           spec:
             containers:
               - name: worker
-                image: raylm:0.10.0
+                image: raylm:0.11.0
                 env: *env
                 volumeMounts: *mounts
                 resources:
@@ -70,7 +70,7 @@ spec:
       restartPolicy: Never
       containers:
         - name: submitter
-          image: raylm:0.10.0
+          image: raylm:0.11.0
           resources:
             limits: {cpu: 1, memory: 1Gi}
       imagePullSecrets: *registry

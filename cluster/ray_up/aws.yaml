@@ -22,7 +22,7 @@ initialization_commands:
   # For a private registry, uncomment this command and its entry in file_mounts.
   # - docker login REGISTRY --username USER --password-stdin < /tmp/ray_tmp_mount/raylm/~/.ray/registry_password
 docker:
-  image: raylm:0.10.0 # built with cluster/image/Dockerfile and DEVICE=gpu; prefix it with your registry
+  image: raylm:0.11.0 # built with cluster/image/Dockerfile and DEVICE=gpu; prefix it with your registry
   container_name: raylm
   run_options:
     - --env=NVIDIA_VISIBLE_DEVICES=all # Ray selects NVIDIA's runtime, which exposes no GPU without this

@@ -2,6 +2,9 @@
 
 Rows are passed as JSON text to the worker that renders them. Columnar storage would give nested values (tool schemas,
 content parts) the same keys in all rows, which changes the output of a template.
+
+A sheet's reader can't know which columns are used, so it only marks doubtful cells, such as `#N/A`, `NULL` or a Python
+literal. Parse rows with `load_row` or `load_json`, which turn the marks into types.
 """
 
 import json

@@ -1,7 +1,8 @@
 """Decides whether one vLLM engine can answer as two models in turn, such as a run and its base.
 
 Starting an engine takes far longer than replacing its weights. But everything else stays as the first model left it:
-the layers, kernels and CUDA graphs, the KV cache's layout, and the tokenizer that finds stop strings.
+the layers, kernels and CUDA graphs, the KV cache's layout, and the tokenizer that finds stop strings. A switch
+replaces every weight or fails, and empties the prefix cache.
 """
 
 import json

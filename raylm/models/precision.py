@@ -1,5 +1,9 @@
 """Chooses the precision that a model computes in, and its weights' dtypes in memory: fp32 for trainable weights, and
-the stored dtype for most frozen ones."""
+the stored dtype for most frozen ones.
+
+`auto` never picks a precision that spoils a model. Workers measure that (rounding.py), checkpoints and exports record
+it, and every command chooses with `choose_precision`.
+"""
 
 from collections.abc import Collection, Mapping, Sequence
 from typing import TYPE_CHECKING, Any

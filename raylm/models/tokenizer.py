@@ -1,4 +1,9 @@
-"""Loads tokenizers, and the processors of vision-language models."""
+"""Loads tokenizers, and the processors of vision-language models.
+
+Use `load_tokenizer` rather than `AutoTokenizer`, which misreads some models' files. vLLM gets the same repairs from
+`make_tokenizer_options`. Even previews load a tokenizer this way, although that imports PyTorch, because only
+`AutoTokenizer` knows when to overrule the class that a model's files name.
+"""
 
 from collections.abc import Mapping
 from copy import deepcopy

@@ -2,6 +2,11 @@
 
 HAProxy is enabled through the Serve controller's environment variables, which proxies and replicas inherit. They're set
 with `serve.start`'s documented `controller_options`, so this process's environment doesn't change.
+
+Serve generates HAProxy's configuration and has no hook for extra rules, so raylm appends its own to two variables that
+Ray copies into that file (`make_haproxy_additions`). The rules detect clients that disconnect early, make `/health`
+return 503 while no replica is running, and keep a chat or an adapter on one replica. This relies on the layout of Ray's
+template, so run tests/serving/test_proxy.py when you upgrade Ray. `proxy=python` avoids it, at a cost in throughput.
 """
 
 import importlib.util

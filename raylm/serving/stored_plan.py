@@ -1,6 +1,10 @@
 """A plan as Ray Serve keeps it: JSON in each deployment's constructor arguments.
 
 Another release may have written it, so it's read like a stored file (docs/architecture.md#stored-formats).
+
+A new serving setting needs no entry in the table of changes, since older plans get its default. If older servers
+behaved differently, write `Added("serve plan", "models.*.args.NAME", was=...)`, and the same for
+`models.*.previous.args.NAME`.
 """
 
 import json

@@ -3,6 +3,9 @@
 Object storage attaches the user's credentials to every request, and a URL can choose the host: through its options, or
 on Azure and HDFS through its authority. Models, runs and datasets come from anyone, so their URLs have to match an
 endpoint that the user named. URLs are compared as text and never decoded, since Arrow might decode them differently.
+
+Call `is_named` before opening such a location, or `check_locations` for a run's stored settings. A command that only
+reads a run never uses that run's cache either, since that would copy the user's rows to the run's owner.
 """
 
 import os

@@ -2,6 +2,9 @@
 
 A busy server is always waited for. An unreachable one is an outage if it has answered before, and otherwise a wrong
 address. A refusal is final, unless what worked before is refused too, as when credentials expire.
+
+Callers never repeat such a request themselves, and use `fail_fast` if they can't wait. The Hub has its own retries
+(hub_client.py).
 """
 
 import itertools

@@ -6,6 +6,9 @@ that could win the sweep gets a checkpoint, since writing one can take longer th
 
 When a scheduler stops or pauses a trial, Tune calls `save_checkpoint` and waits for it, however long it takes. That
 ends the run at its report. A function trainable would get no such time to write, or to release its workers.
+
+Only then does the driver record the trial as stopped. Ctrl-C and the budget stop it like any other run, so it can
+resume.
 """
 
 import math

@@ -54,7 +54,7 @@ def config(tiny_model_dir: Path, write_dataset: Any, tmp_path: Path) -> Path:
 
 
 def test_version_and_help(run_here: Run) -> None:
-    assert raylm("--version").stdout == "raylm 0.10.0\n"
+    assert raylm("--version").stdout == "raylm 0.11.0\n"
     for command in (
         [],
         ["train"],
