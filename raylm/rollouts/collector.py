@@ -27,8 +27,9 @@ from raylm.data.tokenization.source import locate_tokenizer
 from raylm.data.tokenization.table import TokenTable
 from raylm.rollouts.advantages import has_signal, penalize_length
 from raylm.rollouts.agents.server import RolloutSequence
-from raylm.rollouts.engine import EnginePool, PolicyWeights, Prompt, Rollout, RolloutRequest
+from raylm.rollouts.engine import PolicyWeights, Prompt, Rollout, RolloutRequest
 from raylm.rollouts.groups import RolloutGroup, TrainerState
+from raylm.rollouts.pool import EnginePool
 from raylm.rollouts.rewards import CombinedRewards, CombinedScore
 from raylm.rollouts.scores import Score, UnscoredLimit, describe_reward_sources, describe_rewards
 from raylm.runs.events import Send

@@ -70,7 +70,7 @@ class WorkerData:
     def start_collector(self, run: Run, worker_gpus: Sequence[GpuAddress] = ()) -> "RolloutCollector":
         """Starts the vLLM engines. Rank 0 calls it once the model is on its GPU, because vLLM measures free memory."""
         from raylm.rollouts.collector import RolloutCollector
-        from raylm.rollouts.engine import start_engines
+        from raylm.rollouts.pool import start_engines
 
         job = run.job
         engines = start_engines(

@@ -9,7 +9,8 @@ import pytest
 import torch
 
 from raylm.models.load import load_model
-from raylm.rollouts.engine import EnginePool, PolicyWeights, Prompt, RolloutRequest, start_engines
+from raylm.rollouts.engine import PolicyWeights, Prompt, RolloutRequest
+from raylm.rollouts.pool import EnginePool, start_engines
 from tests.support.tiny_model import build_tiny_model, build_tokenizer
 from tests.trainer.support import CPU, Rows, make_config, run_in_process
 

@@ -18,7 +18,8 @@ import raylm
 from raylm.config.load import dump_yaml, load_config
 from raylm.config.train import TrainConfig
 from raylm.errors import ModelError
-from raylm.rollouts.engine import EnginePool, PolicyWeights, Prompt, RolloutRequest, start_engines
+from raylm.rollouts.engine import PolicyWeights, Prompt, RolloutRequest
+from raylm.rollouts.pool import EnginePool, start_engines
 from raylm.runs.metrics import read_metrics
 from raylm.training.launch.failures import find_non_retryable_error
 from tests.support import in_process

@@ -8,7 +8,8 @@ import torch
 from transformers import AutoModelForCausalLM, GPT2Config
 
 from raylm.rollouts.adapter_sync import find_servable_adapter
-from raylm.rollouts.engine import EnginePool, PolicyWeights, Prompt, Rollout, RolloutRequest, start_engines
+from raylm.rollouts.engine import PolicyWeights, Prompt, Rollout, RolloutRequest
+from raylm.rollouts.pool import EnginePool, start_engines
 from tests.support.tiny_model import build_tiny_model
 from tests.trainer.support import Rows, make_config, read_checkpoint, run_in_process
 

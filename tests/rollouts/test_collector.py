@@ -29,16 +29,9 @@ from raylm.errors import ConfigError
 from raylm.rollouts.agents.protocol import AgentOutcome
 from raylm.rollouts.agents.server import AgentServer, RolloutSequence
 from raylm.rollouts.collector import RolloutCollector
-from raylm.rollouts.engine import (
-    EnginePool,
-    PolicyWeights,
-    Prompt,
-    Rollout,
-    RolloutEngine,
-    RolloutRequest,
-    start_engines,
-)
+from raylm.rollouts.engine import PolicyWeights, Prompt, Rollout, RolloutEngine, RolloutRequest
 from raylm.rollouts.groups import RolloutGroup
+from raylm.rollouts.pool import EnginePool, start_engines
 from raylm.rollouts.rewards import CombinedRewards
 from raylm.runs.attempts import append_attempt
 from raylm.runs.checkpoints.layout import find_newest_checkpoint, read_meta
@@ -475,7 +468,7 @@ def test_a_lost_engine_is_replaced(
     monkeypatch.delattr(RolloutEngine, "_reader")  # the class is pickled by value, and a cached property has a lock
     monkeypatch.delattr(RolloutEngine, "_engine")
     monkeypatch.delattr(RolloutEngine, "_call_reader")
-    monkeypatch.setattr("raylm.rollouts.engine.RolloutEngine", Engine)
+    monkeypatch.setattr("raylm.rollouts.pool.RolloutEngine", Engine)
     config = online_config(tiny_model_dir, tmp_path, functions)
     engines = EnginePool(start_engines(config, use_gpu=False, gpu_fraction=1.0, send=partial(append_event, tmp_path)))
     requests = [RolloutRequest(Prompt([], ""), key, 1) for key in ("a", "b")]

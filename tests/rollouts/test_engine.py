@@ -9,7 +9,8 @@ from unittest import mock
 import pytest
 
 from raylm.config.train import TrainConfig
-from raylm.rollouts.engine import Prompt, RolloutEngine, RolloutRequest, assign_requests
+from raylm.rollouts.engine import Prompt, RolloutEngine, RolloutRequest
+from raylm.rollouts.pool import assign_requests
 from tests.support.history import discard
 from tests.trainer.support import make_config
 

@@ -10,7 +10,7 @@ import os, ray
 from raylm.cluster.placement import locate_own_gpu
 from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
-from raylm.rollouts import engine
+from raylm.rollouts import pool
 
 class Process:
     def __init__(self, *args, **kwargs):
@@ -21,14 +21,14 @@ class Process:
         return os.environ["CUDA_VISIBLE_DEVICES"]
 
 ray.init("local", num_cpus=1, num_gpus=3, include_dashboard=False, object_store_memory=10**8)
-engine.RolloutEngine = Process
+pool.RolloutEngine = Process
 workers = [ray.remote(num_cpus=0, num_gpus=1)(Process).remote() for _ in range(2)]
 gpus = ray.get([worker.locate.remote() for worker in workers])
 first, second = ray.get([worker.read_devices.remote() for worker in workers])
 for count, shared, expected in [("auto", gpus, [first, second]), (1, gpus[::-1], [second]), ("auto", [], ["2"])]:
     settings = ["model=m", "data=d", "objective=grpo", "rewards=r.py:f", f"num_engines={count}"]
     config = load_config(TrainConfig, None, settings)
-    engines = engine.start_engines(config, use_gpu=True, gpu_fraction=1, send=print, worker_gpus=shared)
+    engines = pool.start_engines(config, use_gpu=True, gpu_fraction=1, send=print, worker_gpus=shared)
     assert ray.get([actor.read_devices.remote() for actor in engines]) == expected
 """
 

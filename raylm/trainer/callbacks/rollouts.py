@@ -19,8 +19,9 @@ from raylm.errors import DataError, LateDataError, UnscoredError
 from raylm.optim.build import get_averaging_beta
 from raylm.reports.outcome import describe_wasted_rollouts
 from raylm.rollouts.batches import build_step_batches
-from raylm.rollouts.engine import PolicyWeights, choose_weights_folder
+from raylm.rollouts.engine import PolicyWeights
 from raylm.rollouts.metrics import compute_rollout_metrics, format_sample
+from raylm.rollouts.pool import choose_weights_folder
 from raylm.rollouts.records import save_rollouts, set_rollouts_aside
 from raylm.runs.checkpoints.layout import CheckpointMeta, format_checkpoint_name
 from raylm.runs.checkpoints.writer import CheckpointWriter

@@ -14,7 +14,7 @@ from raylm.config.load import load_config
 from raylm.config.train import TrainConfig
 from raylm.errors import UnscoredError
 from raylm.rollouts.collector import ROLLOUT_SCHEMA
-from raylm.rollouts.engine import choose_weights_folder
+from raylm.rollouts.pool import choose_weights_folder
 from raylm.runs.checkpoints.layout import find_newest_checkpoint
 from raylm.runs.checkpoints.writer import CheckpointWriter
 from raylm.runs.metrics import list_run_metrics, read_metrics
