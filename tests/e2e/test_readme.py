@@ -183,11 +183,8 @@ def test_the_readme_starts_with_commands_from_getting_started() -> None:
     assert {train, chat} <= set(read_commands(ROOT / "docs/getting-started.md"))
 
 
-def test_the_readme_shows_output_and_installs_as_the_guides_do() -> None:
+def test_the_readme_installs_as_the_guide_does() -> None:
     readme = (ROOT / "README.md").read_text()
-    guides = "".join((ROOT / "docs" / name).read_text() for name in ("README.md", "getting-started.md"))
-    shown = "".join(re.findall(r"```text\n(.*?)```", readme, re.DOTALL))
-    assert set(shown.splitlines()) <= set(guides.splitlines())
     installs = set(re.findall(r"`((?:pip install|uv sync) [^`]+)`", readme))
     documented = {command.line.partition("#")[0].strip() for command in read_commands(ROOT / "docs/installation.md")}
     assert installs

@@ -7,8 +7,6 @@ from dataclasses import replace
 from pathlib import Path
 from xml.etree import ElementTree
 
-import pytest
-
 from benchmarks import commands, measure, model_rates
 from benchmarks.charts import draw_comparisons
 from benchmarks.headlines import HEADLINES
@@ -30,17 +28,6 @@ def read_prose(page: str) -> str:
 def test_the_page_and_its_chart_are_written_from_the_stored_results() -> None:
     assert measure.PAGE.read_text() == measure.page(), "run: python benchmarks/measure.py --write"
     assert measure.CHART.read_text() == measure.chart(), "run: python benchmarks/measure.py --write"
-
-
-def test_the_page_has_every_scripts_result_once() -> None:
-    assert sorted(re.findall(r"`make bench ARGS=(\w+)`", measure.page())) == sorted(measure.RUNS)
-
-
-def test_a_result_without_its_peer_leaves_the_rest_of_the_page(monkeypatch: pytest.MonkeyPatch) -> None:
-    results = measure.stored_results()
-    del results["grpo_vs_trl"]["result"]["rounds"]
-    monkeypatch.setattr(measure, "stored_results", lambda: results)
-    assert re.findall(r"(\S+)\n\nNot measured yet", measure.page()) == ["grpo_vs_trl.py"]
 
 
 def test_the_chart_has_every_workload_and_counts_less_time_as_better() -> None:

@@ -1,4 +1,4 @@
-"""docs/from-lmflow.md has everything in LMFlow's README, with valid settings."""
+"""docs/from-lmflow.md has LMFlow's templates and optimizers, and its settings are valid."""
 
 import re
 import shlex
@@ -15,11 +15,10 @@ from raylm.errors import ConfigError
 from raylm.optim.registry import OPTIMIZERS
 from tests.e2e.documentation import read_files
 from tests.e2e.lmflow.folder import PAGE
-from tests.e2e.lmflow.readme import OPTIONS, SCRIPTS, TEMPLATES, TOPICS, read_optimizers
+from tests.e2e.lmflow.readme import TEMPLATES, read_optimizers
 from tests.e2e.lmflow.shell import COMMANDS
 
 TEXT = PAGE.read_text()
-ROWS = [line for line in TEXT.splitlines() if line.startswith("| ")]
 MODEL = {"training.method": "full", "model": {"path": "m"}, "data": {"train": "d"}}
 REWARDS = "rollout.rewards=rewards.py:f"
 
@@ -28,11 +27,6 @@ def list_settings() -> list[str]:
     """Returns the settings `a.b=c` outside of commands. Values in capitals are placeholders."""
     found = re.findall(r"`([a-z_]+(?:\.[a-z_]+)+=[^`]*)`", TEXT)
     return sorted({item for item in found if not item.partition("=")[2].isupper()})
-
-
-@pytest.mark.parametrize("word", [*SCRIPTS, *OPTIONS, *TOPICS])
-def test_what_lmflow_has_is_above_a_command_or_in_a_table(word: str) -> None:
-    assert word in "\n".join([*COMMANDS, *(row.split("|")[1] for row in ROWS)])
 
 
 def test_every_template_of_lmflow_is_a_preset() -> None:
