@@ -3,7 +3,7 @@
 A generation batch has the rollouts for `rollout.steps_per_generation` steps:
 
 1. trainer/callbacks/rollouts.py writes the weights, and calls `RolloutCollector.collect` in a thread of rank 0.
-2. `EnginePool.generate` (engine.py) samples completions of the prompts. An agent or an environment (agents/runner.py)
+2. `EnginePool.generate` (pool.py) samples completions of the prompts. An agent or an environment (agents/runner.py)
    instead calls the model through a server that records the tokens (agents/server.py).
 3. `CombinedRewards.score` (rewards.py) scores the rollouts.
 4. Before each step, rank 0 saves its rollouts (records.py), and all ranks convert them to micro-batches (batches.py).

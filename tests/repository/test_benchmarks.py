@@ -79,19 +79,13 @@ def compute_speedup(script: str, quantity: str) -> float:
 
 
 def test_the_readmes_table_has_the_stored_speeds() -> None:
-    commands = measure.stored_results()["whole_command"]["result"]
-    seconds = [commands[f"LoRA, short rows: {tool}"]["CPU seconds"] for tool in ("LMFlow", "raylm on Ray Train")]
     steps = measure.stored_results()["training_steps"]["result"]
     timed = measure.stored_results()["commands"]["result"]
     expected = [
         *(steps[f"lora-alpaca: {peer}"]["raylm's speed"] for peer in ("TRL's defaults", "LMFlow's loop")),
-        compute_speedup("whole_command", "CPU seconds, all lengths"),
-        compute_speedup("whole_command", "CPU seconds, short rows"),
-        seconds[0] / seconds[1],
-        compute_speedup("tokenizing", "tokens/s"),
-        *(timed[case]["command's speed"] for case in ("generate-large", "stats-large")),
+        compute_speedup("start_time", "seconds outside the steps"),
+        timed["generate-large"]["command's speed"],
         compute_speedup("serve_overhead", "tokens/s, smollm2, 16 streams"),
-        compute_speedup("serve_startup", "seconds to start"),
     ]
     assert re.findall(r"([\d.]+)\u00d7", read_prose("README.md")) == [f"{speedup:.1f}" for speedup in expected]
 
