@@ -34,11 +34,17 @@ class AnswerRanking:
 def rank_answers(catalog: Catalog, runs: Mapping[str, RunOverview]) -> AnswerRanking | None:
     """Ranks the largest group of runs with a task in common, on all the tasks that they share. None without one."""
     answers = {name: _find_answers(catalog, name, overview) for name, overview in runs.items()}
-    groups = [[name for name in answers if key in answers[name]] for found in answers.values() for key in found]
+
+    def list_peers(name: str, key: tuple[str, str]) -> list[str]:
+        """The same file can still give different questions, such as with other columns."""
+        folders = {other: found[key] for other, found in answers.items() if key in found}
+        return [other for other in folders if other == name or _judge(folders[other], folders[name], key[0])]
+
+    groups = [list_peers(name, key) for name, found in answers.items() for key in found]
     group = max(groups, key=len, default=[])
     if len(group) < 2:
         return None
-    shared = [key for key in answers[group[0]] if all(key in answers[name] for name in group)]
+    shared = [key for key in answers[group[0]] if set(group) <= set(list_peers(group[0], key))]
 
     def beats(name: str, other: str) -> bool:
         verdicts = {each for key in shared for each in _judge(answers[other][key], answers[name][key], key[0])}
@@ -61,6 +67,7 @@ def _find_answers(catalog: Catalog, name: str, overview: RunOverview) -> _Answer
 
 @lru_cache(maxsize=1024)  # a results folder is named after its content
 def _judge(old: Path, new: Path, task: str) -> frozenset[str]:
+    """Returns the verdicts on the new answers, or none if they can't be compared with the old ones."""
     try:
         results = summarize_folders([old, new], [task]).results
     except (DataError, OSError):

@@ -89,3 +89,14 @@ def test_a_changed_validation_file_is_listed_as_a_difference(tmp_path):
     comparison = compare_results(Catalog(tmp_path), ["jan", "feb"])
     assert comparison.differences == {"data.eval (tokens)": ["jan", "feb"]}
     assert "a file changed" in comparison.runs[1].obstacle
+
+
+def test_other_questions_from_the_same_file_are_not_a_tie(tmp_path):
+    for name, count in {"other": 100, "a": 68, "b": 88}.items():
+        write_evaluation(write_validated_run(tmp_path / name, 1.0), tmp_path / f"evals-{name}", num_right=count)
+    results = tmp_path / "evals-other/tuned/tickets.jsonl"
+    results.write_text(results.read_text().replace("Ticket", "Subject"))
+    comparison = compare_results(Catalog(tmp_path), ["other", "a", "b"])
+    assert comparison.ranked == ["a", "b"]
+    assert [run.is_best for run in comparison.runs] == [False, False, True]
+    assert not compare_results(Catalog(tmp_path), ["other", "a"]).tasks
