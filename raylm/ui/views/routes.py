@@ -1,6 +1,7 @@
 """The routes below /views that show runs, comparisons, the rows of a step, sweeps and evaluations."""
 
 import time
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Annotated
@@ -10,7 +11,7 @@ from fastapi.responses import HTMLResponse, Response
 from pydantic_core import to_json
 
 from raylm.config.ui import UiConfig
-from raylm.errors import ConfigError, RaylmError
+from raylm.errors import ColumnsError, ConfigError, DataError, LongRowsError, RaylmError
 from raylm.evaluation.display.page import TEMPLATE, read_evaluation_report
 from raylm.models.files.folder import derive_model_name
 from raylm.reports.curves import build_panels
@@ -27,7 +28,9 @@ from raylm.ui.fine_tuning.checks import IMPORT_LOCK
 from raylm.ui.fine_tuning.job_state import FineTuneJob
 from raylm.ui.fine_tuning.jobs import find_job_of_run, list_jobs
 from raylm.ui.fine_tuning.state_folder import has_no_link
-from raylm.ui.folder import locate
+from raylm.ui.fine_tuning.uploads import UploadStore
+from raylm.ui.folder import NotFoundError, locate
+from raylm.ui.process import read_error
 from raylm.ui.views.catalog import REPLACED, Catalog, read_version
 from raylm.ui.views.comparison import compare_results
 from raylm.ui.views.sweeps import find_origin, link_trials, name_trials, read_sweep
@@ -36,6 +39,7 @@ from raylm.utils.formatting import format_command, format_date, quote_argument
 MAX_COMPARED_RUNS = 10
 """As many as the charts have colors."""
 MAX_SHOWN_ROWS = 100
+_ROW_ERRORS = {kind.__name__ for kind in (DataError, ColumnsError, LongRowsError)}
 
 RunNames = Annotated[list[str], Query(alias="run")]
 _MAX_LINES = 200
@@ -187,10 +191,29 @@ def _combine_states(job: FineTuneJob, run: RunState) -> RunState:
     if name == "running":
         return RunState(name, run.phase if run.name in ("running", "done") else Phase.STARTING)
     if name == "failed":
+        if explanation := _explain_refused_rows(job):
+            return RunState(name, run.phase, explanation)
         command = format_command(["raylm", "train", str(job.folder.yaml), "resume=auto"])
         advice = f"To continue, click Resume. To change a setting, use Clone run, or add it to this command: {command}"
         return RunState(name, run.phase, f"{job.error}\n{advice}" if job.has_run else job.error)
     return run if run.name == name else RunState(name, name)
+
+
+def _explain_refused_rows(job: FineTuneJob) -> str:
+    """Returns why a job's rows failed their checks, which resuming wouldn't change. Empty after any other failure."""
+    folder = job.run.path.parent
+    result = job.folder.locate_result(job.history.attempt)
+    if job.continued_at or not has_no_link(result, folder):
+        return ""
+    error = read_error("raylm train", None, result, "")
+    if error.kind not in _ROW_ERRORS:
+        return ""
+    message = str(replace(error, remedy=""))  # it's for the command line
+    store = UploadStore(folder)
+    for file_id in job.record.request.file_ids:
+        with suppress(NotFoundError):
+            message = store.replace_path(message, store.find(file_id))
+    return f"{message}\nClick Clone run, then follow the form's advice or upload a corrected file."
 
 
 def _read_run_log(run_dir: Path, job: FineTuneJob | None) -> str:

@@ -18,6 +18,7 @@ from raylm.config.ui import UiConfig
 from raylm.ui.fine_tuning.fields import LABELS
 from raylm.ui.fine_tuning.jobs import find_job, find_job_of_run
 from raylm.ui.fine_tuning.request import JobRequest
+from raylm.ui.fine_tuning.uploads import UploadStore
 from raylm.ui.new_run.advice import advise_to_fit
 from raylm.ui.new_run.routes import _compute_plan
 from tests.reports.pages.parsing import NASTY, Page
@@ -247,6 +248,21 @@ def test_start_leaves_the_rows_to_the_run_but_the_api_checks_them(api: Api) -> N
         assert api.http.post("/views/new/start", json={**request, "model": "/etc"}).status_code == 400
         assert api.http.post("/views/new/start", json=request).json() == {"run": "mine"}
         assert find_job_of_run(api.config, "mine").state == "queued"
+
+
+@pytest.mark.parametrize(("kind", "is_refused"), [("DataError", True), ("LateDataError", False)])
+def test_a_run_whose_rows_are_refused_points_to_the_form(api: Api, kind: str, is_refused: bool) -> None:
+    file_id = api.upload(TICKETS, "my tickets.csv")
+    job = write_job(api.folder, training_file=file_id)
+    (api.folder / "mine").mkdir()
+    store = UploadStore(api.folder)
+    where = f"{store.locate(store.find(file_id))}: row 3"
+    error = {"kind": kind, "where": where, "problem": "has 4 values.", "remedy": "Set on_error=skip."}
+    job.locate_result(1).write_text(json.dumps({"error": error}))
+    job.append("failed", error=job.describe_exit(2).error)
+    text = api.http.get("/views/run?name=mine").text
+    assert ("my tickets.csv: row 3: has 4 values.\nClick Clone run" in text) == is_refused
+    assert ("on_error" in text) == ("click Resume" in text) != is_refused
 
 
 def test_a_clone_says_what_its_run_chose(api: Api) -> None:
