@@ -1,6 +1,7 @@
 """The plans of servers that earlier releases deployed (write_plans.py) still read, and can be upgraded and restored."""
 
 import hashlib
+import json
 from pathlib import Path
 
 import pytest
@@ -20,11 +21,12 @@ from raylm.stored.pickles import read_pickle
 from tests.serving.in_process import list_deployments
 from tests.stored.write_plans import SPLIT, make_plan
 
-RELEASES = ["0.9.0", "0.10.0"]
+RELEASES = ["0.9.0", "0.10.0", "0.11.0"]
 
 
 def read_tree(shape, release=RELEASES[0]):
-    return read_pickle((Path(__file__).with_name("examples") / f"plan-{release}-{shape}.pickle").read_bytes())["plan"]
+    [file] = Path(__file__).with_name("examples").glob(f"plan-{release}-{shape}.*")
+    return json.loads(file.read_text()) if file.suffix == ".json" else read_pickle(file.read_bytes())["plan"]
 
 
 @pytest.mark.parametrize("release", RELEASES)
