@@ -8,10 +8,8 @@ from typing import Literal
 
 from pydantic_core import to_json
 
-from raylm.config.base import BaseConfig
-from raylm.config.load import load_config
 from raylm.config.search_space import flatten_overrides
-from raylm.config.sweep import LEARNING_RATE_KEY, BudgetConfig
+from raylm.config.sweep import LEARNING_RATE_KEY
 from raylm.errors import RunDirError
 from raylm.reports.pages.render import render, write_report
 from raylm.runs.best import BEST, follow_best
@@ -23,20 +21,13 @@ from raylm.trainer.supervisor import TrialReport
 from raylm.tuning.ranking import Ranking, label_settings
 from raylm.tuning.space import OPTIMIZER_KEY, read_positive_number
 from raylm.tuning.sweep_dir import BEST_FILE, SweepDir
-from raylm.tuning.sweep_file import read_sweep_file
 from raylm.tuning.trials import Trial, describe_states, locate_trial, rank_trials
 from raylm.utils.formatting import quote_argument
 
+SweepState = Literal["running", "interrupted", "ended"]
 _MAX_CURVES = 10
 """The charts have this many colors."""
 _LOG_AXIS_RATIO = 8
-
-
-class _Ending(BaseConfig):
-    """The settings that say how a sweep ends. Its other ones may name code, which a page must not load."""
-
-    budget: BudgetConfig = BudgetConfig()
-    export_best: bool = True
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,7 +61,7 @@ class ListedSweep:
     """A sweep and its trials, best first. It only has a `winner` once it has ended."""
 
     name: str
-    state: Literal["running", "interrupted", "ended"]
+    state: SweepState
     resume_command: str
     mode: str
     ranking: Ranking
@@ -129,41 +120,39 @@ class ListedSweep:
 
 
 def list_sweep(
-    name: str, sweep_dir: SweepDir, trials: Collection[Trial], ranking: Ranking, mode: str, *, is_running: bool
+    name: str, sweep_dir: SweepDir, trials: Collection[Trial], ranking: Ranking, mode: str, state: SweepState
 ) -> ListedSweep:
     """Collects a sweep's trials and their current states for display."""
     listed = []
     for trial in rank_trials(trials, ranking.metric, mode):
         run_dir = locate_trial(sweep_dir.path, trial.number)
-        state: str = trial.state
-        if is_running and not trial.has_ended:
-            state = "running" if is_locked(run_dir / MARKER) else "waiting"
+        trial_state: str = trial.state
+        if state == "running" and not trial.has_ended:
+            trial_state = "running" if is_locked(run_dir / MARKER) else "waiting"
         listed.append(
             ListedTrial(
                 number=trial.number,
                 run_dir=run_dir if (run_dir / CONFIG_FILE).is_file() else None,
-                state=state,
+                state=trial_state,
                 reason=trial.reason,
                 best=trial.find_best_report(ranking.metric, mode),
                 settings=label_settings(hide_secrets(flatten_overrides(trial.settings)), ranking.groups),
             )
         )
     resume_command = f"raylm sweep --resume {quote_argument(hide_secrets(str(sweep_dir)))}"
-    if is_running:
-        return ListedSweep(name, "running", resume_command, mode, ranking, listed, None)
-    winner = _find_winner(sweep_dir, listed)
-    if _is_interrupted(sweep_dir, listed, winner):
-        return ListedSweep(name, "interrupted", resume_command, mode, ranking, listed, None)
-    return ListedSweep(name, "ended", resume_command, mode, ranking, listed, winner)
+    winner = _find_winner(sweep_dir, listed) if state == "ended" else None
+    return ListedSweep(name, state, resume_command, mode, ranking, listed, winner)
 
 
-def write_sweep_report(sweep_dir: SweepDir, trials: Collection[Trial], ranking: Ranking, mode: str) -> Path:
+def write_sweep_report(
+    sweep_dir: SweepDir, trials: Collection[Trial], ranking: Ranking, mode: str, *, is_interrupted: bool = False
+) -> Path:
     """Writes report.html into a sweep's folder, and returns its path."""
     from raylm.reports.curves import build_panels, read_series  # imports PyArrow
     from raylm.reports.run_report import write_run_report
 
     folder = sweep_dir.path
-    sweep = list_sweep(folder.name, sweep_dir, trials, ranking, mode, is_running=False)
+    sweep = list_sweep(folder.name, sweep_dir, trials, ranking, mode, "interrupted" if is_interrupted else "ended")
     series = {f"trial {trial.number}": read_series(locate_trial(folder, trial.number)) for trial in sweep.charted}
     if sweep.winner and not sweep_dir.uri:  # trials write no reports, since each has its own copy of the chart library
         with suppress(RunDirError):
@@ -176,18 +165,6 @@ def write_sweep_report(sweep_dir: SweepDir, trials: Collection[Trial], ranking: 
         panels=to_json(build_panels(series)).decode(),
     )
     return write_report(folder, f"Sweep {folder.name}", body, has_charts=True)
-
-
-def _is_interrupted(sweep_dir: SweepDir, trials: Collection[ListedTrial], winner: Winner | None) -> bool:
-    """A spent budget leaves unfinished trials too, but unlike an interruption, it's followed by the winner's export."""
-    if winner is None:
-        return not trials or any(trial.state != "failed" for trial in trials)
-    if all(trial.state != "unfinished" for trial in trials):
-        return False
-    stored = read_sweep_file(sweep_dir.path)
-    ending = load_config(_Ending, {key: stored[key] for key in stored.keys() & _Ending.model_fields.keys()})
-    lacks_export = ending.export_best and not winner.serve_command
-    return lacks_export or not (ending.budget.time_s or ending.budget.tokens)
 
 
 def _find_winner(sweep_dir: SweepDir, trials: Collection[ListedTrial]) -> Winner | None:

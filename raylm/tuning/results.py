@@ -192,7 +192,7 @@ def finish_sweep(configs: TrialConfigs, trials: Collection[Trial], *, interrupte
             if link.is_symlink() or link.is_file():
                 with check_before_writes(sweep_dir.check_ownership):
                     delete_path(link)
-    report = sweep_dir.upload(write_sweep_report(sweep_dir, trials, ranking, mode))
+    report = sweep_dir.upload(write_sweep_report(sweep_dir, trials, ranking, mode, is_interrupted=interrupted))
     failed = any(trial.state == "failed" and not trial.has_diverged for trial in trials)
     return replace(result, ranking=ranking, report=report, is_cut_short=failed and configs.config.search_name == "walk")
 

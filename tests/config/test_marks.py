@@ -43,7 +43,7 @@ UNMARKED = {
     "only the description mentions a file": (
         "data.train.format data.eval.format "
         "data.train.config data.train.split data.eval.config data.eval.split data.eval.name data.on_bad_row "
-        "data.encoding data.train.encoding data.eval.encoding metrics.report_to"
+        "data.encoding data.train.encoding data.eval.encoding data.separator metrics.report_to"
     ),
 }
 

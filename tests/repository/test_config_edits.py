@@ -16,6 +16,7 @@ from tests.support.source_files import FILES, ROOT
 SCRIPTS = [path for folder in ("jobs", "serve", "tune", "benchmarks") for path in (ROOT / folder).rglob("*.py")]
 SOURCES = {path: (ROOT / path).read_text() for path in [*FILES, *(path.relative_to(ROOT) for path in SCRIPTS)]}
 MODEL_COPIES = {
+    Path("raylm/cluster/ray_internals.py"): ["autoscaling"],
     Path("raylm/config/base.py"): ["self"],
     Path("raylm/ui/new_run/routes.py"): ["request"],
 }

@@ -1,23 +1,34 @@
 """Reads a sweep from its folder, even while it runs."""
 
+from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from pydantic import TypeAdapter, ValidationError
 
+from raylm.config.base import BaseConfig
+from raylm.config.load import load_config
 from raylm.config.metrics import infer_metric_mode
 from raylm.config.search_space import Space
+from raylm.config.sweep import BudgetConfig
 from raylm.errors import RaylmError, RunDirError
 from raylm.storage.locks import is_locked
 from raylm.tuning.ranking import build_ranking
-from raylm.tuning.report import ListedSweep, ListedTrial, list_sweep
+from raylm.tuning.report import ListedSweep, ListedTrial, SweepState, list_sweep
 from raylm.tuning.sweep_dir import MARKER, SWEEP_FILE, SweepDir
 from raylm.tuning.sweep_file import read_sweep_file
 from raylm.tuning.trials import TRIALS_FOLDER, read_trials
 from raylm.ui.views.catalog import Catalog, format_url
 
 _SPACE = TypeAdapter(Space)
+
+
+class _Ending(BaseConfig):
+    """The settings that say how a sweep ends. Its other ones may name code, which a page must not load."""
+
+    budget: BudgetConfig = BudgetConfig()
+    export_best: bool = True
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,7 +57,11 @@ def read_sweep(catalog: Catalog, name: str) -> ListedSweep:
     except ValidationError:
         raise RunDirError(str(folder / SWEEP_FILE), "has an invalid space.", "Undo any edits to it.") from None
     ranking = build_ranking(trials, metric, mode, space)
-    return list_sweep(name, SweepDir(folder), trials, ranking, mode, is_running=is_locked(folder / MARKER))
+    state: SweepState = "running" if is_locked(folder / MARKER) else "ended"
+    sweep = list_sweep(name, SweepDir(folder), trials, ranking, mode, state)
+    if state == "ended" and _was_interrupted(sweep, settings):
+        return replace(sweep, state="interrupted", winner=None)
+    return sweep
 
 
 def name_trials(catalog: Catalog, sweep: ListedSweep) -> dict[int, str]:
@@ -68,3 +83,15 @@ def find_origin(catalog: Catalog, run: Path) -> TrialOrigin | None:
                 if trial.run_dir == run:
                     return TrialOrigin(sweep, trial, link_trials(catalog, sweep))
     return None
+
+
+def _was_interrupted(sweep: ListedSweep, settings: Mapping[str, object]) -> bool:
+    """A spent budget leaves unfinished trials too, but unlike an interruption, it's followed by the winner's export."""
+    states = {trial.state for trial in sweep.trials}
+    if sweep.winner is None:  # it was killed, unless every trial has failed
+        return states != {"failed"}
+    if "unfinished" not in states:
+        return False
+    ending = load_config(_Ending, {key: settings[key] for key in settings.keys() & _Ending.model_fields.keys()})
+    lacks_export = ending.export_best and not sweep.winner.serve_command
+    return lacks_export or not (ending.budget.time_s or ending.budget.tokens)

@@ -99,7 +99,7 @@ def test_a_job_shows_its_log_and_its_error(job: JobFolder, tmp_path: Path) -> No
         assert log.read_text() in running
         assert "Cancel" not in running
         failed = Page(api.http.get("/views/run?name=mine").text).text
-        assert "a.csv: is <bad>. Fix it, or set data.system." in failed
+        assert "a.csv: is <bad>.\nClick Clone run" in failed
         assert log.read_text() in failed
 
 
