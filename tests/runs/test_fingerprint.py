@@ -140,7 +140,7 @@ ROWS = [
 WITHOUT_ROW = {
     "is written": "output mistakes.output run.output run.storage_path data.cache metrics.mlflow.tracking_uri",
     "names no content": "cluster.address cluster_address host route_prefix proxy api_key_env data.on_bad_row "
-    "metrics.report_to allowed_hosts resume against_api_key_env data.encoding encoding",
+    "metrics.report_to allowed_hosts resume against_api_key_env data.encoding encoding data.separator separator",
     "belongs to another setting": "model.revision objective.teacher_revision revision",
     "only makes generation faster": "speculation.model",
     "is compared with the identity of the run that it names": "training.resume",

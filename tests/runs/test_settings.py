@@ -17,6 +17,7 @@ from raylm.sdk.training import read_if_stored
 from raylm.tuning.earlier_trials import EarlierTrials
 from raylm.tuning.sweep_dir import MARKER, SweepDir
 from raylm.tuning.sweep_file import write_sweep_file
+from raylm.version import __version__
 from tests.data.support import write_rows
 from tests.stored.support import ARCHIVES, unpack
 from tests.support import in_process
@@ -123,7 +124,7 @@ def test_a_run_whose_text_is_tokenized_differently_resumes(tmp_path, monkeypatch
     )
     settings = ["resume=auto", "callbacks=[]", "cache=false"]
     assert in_process.train(run / "config.yaml", [*settings, "max_steps=5"]).steps == 5
-    assert "its tokens differ from those that the run began with in raylm 0.10.0" in caplog.text
+    assert f"its tokens differ from those that the run began with in raylm {__version__}" in caplog.text
     assert (run / "held-out.jsonl").read_text() == held_out
     data = tmp_path / "sums.csv"
     data.write_text(data.read_text().replace("What is 7 ", "What's 7 "))

@@ -53,7 +53,7 @@ def test_a_start_is_given_up_when_it_fails_or_stalls_for_the_timeout(
 def test_an_unscheduled_replica_only_waits_for_resources_if_there_is_no_room(
     num_cpus: int, error: type[Exception], expected: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    engine = SimpleNamespace(message="has 1 replicas that have taken more than 30s to be scheduled.")
+    engine = SimpleNamespace(message="has 1 replicas that have taken more than 30s to be scheduled.", status_trigger="")
     applications = {"mine": SimpleNamespace(status="DEPLOYING", message="", deployments={"engine": engine})}
     monkeypatch.setattr(status, "list_applications", lambda: applications)
     plan = make_plan({"model": "m", "app_name": "mine", "start_timeout_s": 12, "num_cpus": num_cpus})
