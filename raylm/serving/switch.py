@@ -92,11 +92,11 @@ def _restore(previous: ServePlan, proxy: HttpProxy, begin_phase: BeginPhase) -> 
     except BaseException as error:
         logger.warning("the new version failed; restoring the previous one")
         begin_phase("restoring the previous version")
-        if untried:
-            previous = _take_back(previous, untried)
-            options = {name: values for name, values in options.items() if name not in untried}
-        submit_application(build_application(previous, options=options, keep_counts=states), previous.config)
-        wait_for_application(previous, proxy.make_url(previous.config.route_prefix))
+        restored = _take_back(previous, untried) if untried else previous
+        taken_back = {model.deployment for model in restored.models if model not in previous.models}
+        options = {name: values for name, values in options.items() if name not in taken_back}
+        submit_application(build_application(restored, options=options, keep_counts=states), restored.config)
+        wait_for_application(restored, proxy.make_url(restored.config.route_prefix))
         if isinstance(error, ServingError):
             raise ServingError(error.where, error.problem, "The previous version is still serving.") from None
         raise

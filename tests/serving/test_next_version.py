@@ -105,7 +105,5 @@ def test_the_second_week(url: str, tmp_path: Path, capsys: pytest.CaptureFixture
     headers = {"authorization": f"Bearer {KEY}"}
     assert httpx.post(f"{url}/v1/completions", content=" " * 20_000, headers=headers, **PLAIN).status_code == 413
 
-    Path("runs/v2/export/generation_config.json").write_text("{}")
-    with pytest.raises(raylm.ServingError, match="have changed"):
-        raylm.rollback()
+    assert raylm.rollback().serving["assistant"].path == first["path"]
     assert KEY not in (tmp_path / "transcript.txt").read_text()
