@@ -72,9 +72,9 @@ class Server:
 
 
 def count_running() -> int:
-    """Avoids `serve.status`, which isn't safe while another thread deploys."""
+    """Includes replicas that get new limits. Avoids `serve.status`, which isn't safe while another thread deploys."""
     engine = _find_serve_client().get_serve_details()["applications"]["raylm"]["deployments"]["engine"]
-    return sum(replica["state"] == "RUNNING" for replica in engine["replicas"])
+    return sum(replica["state"] in ("RUNNING", "UPDATING") for replica in engine["replicas"])
 
 
 @pytest.fixture
@@ -131,7 +131,7 @@ def test_a_busy_model_ends_each_change_with_the_right_version_at_full_strength(s
         assert second != first
         assert Path(upgraded.previous["m"].path).name == "v1"
         wait_until(lambda: count_running() == 3, "it has scaled up", interval_s=0.2, timeout_s=600)
-        assert min(counts) == 2
+        assert min(counts[1:]) == 2  # the first may have been read before `clear`
         counts.clear()
 
         with pytest.raises(ServingError, match=r"did not start: .*The previous version is still serving"):
@@ -147,7 +147,7 @@ def test_a_busy_model_ends_each_change_with_the_right_version_at_full_strength(s
             assert "Nothing changed" in caplog.text
 
         server.deploy("v1", "num_replicas=[1,3]")
-        assert min(counts) == count_running() == 3
+        assert min(counts[1:]) == count_running() == 3
 
 
 @pytest.mark.slow
