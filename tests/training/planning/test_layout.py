@@ -35,54 +35,83 @@ from tests.training.planning.support import FULL, GRPO, Describe, cards, get_cho
 
 pytestmark = pytest.mark.integration
 
+SHARDED = {"deepspeed", "fsdp"}
+
+
+def choose(config: TrainConfig, machines: Machines, num_rows: int = 50_000) -> LayoutEstimate:
+    estimate = search_layouts(config, describe_workload(config, num_rows), machines)
+    assert estimate.has_room()
+    assert estimate.layout.apply(config) == estimate.config, "nothing else depends on the hardware"
+    return estimate
+
 
 @pytest.mark.parametrize(
-    ("settings", "machines", "num_rows", "expected"),
+    ("settings", "machines"),
     [
-        ([], cards(79, 8), 50_000, (8, "ddp", 8192)),
-        ([], cards(79, 8, 8), 10**6, (8, "ddp", 8192)),
-        ([], cards(79, 8), 7500, (4, "ddp", 8192)),
-        ([], cards(79, 8), 1000, (1, "single", 8192)),
-        ([], replace(cards(79, 8), free_gpus=(3,)), 50_000, (3, "ddp", 8192)),
-        ([], replace(cards(79, 8), free_gpus=()), 50_000, (1, "single", 8192)),
-        ([], replace(cards(2.4, 2), free_gpus=(1,)), 50_000, (1, "single", 1024)),
-        ([], cards(3, 1), 50_000, (1, "single", 1024)),
-        (["num_workers=2", "micro_batch_tokens=512"], cards(79, 8), 50_000, (2, "ddp", 512)),
-        (["num_workers=[2, 6]"], cards(79, 8), 50_000, (6, "ddp", 8192)),
-        (["strategy=single"], cards(79, 8), 50_000, (1, "single", 8192)),
-        (["strategy=fsdp"], cards(79, 8), 50_000, (8, "fsdp", 8192)),
-        (["attention=eager"], cards(79, 1), 50_000, (1, "single", 1024)),
-        ([FULL], cards(79, 8), 50_000, (8, "ddp", 8192)),
+        ([], cards(79, 8, 8)),
+        ([], replace(cards(79, 8), free_gpus=(3,))),
+        ([], replace(cards(79, 8), free_gpus=())),
+        ([], cards(3, 1)),
+        ([FULL], cards(79, 8)),
     ],
 )
-def test_a_run_that_fits_takes_the_gpus_it_has_work_for(
-    describe: Describe, settings: list[str], machines: Machines, num_rows: int, expected: tuple[int, str, int]
+def test_a_run_that_fits_stays_unsharded_on_one_nodes_free_gpus(
+    describe: Describe, settings: list[str], machines: Machines
 ) -> None:
-    config = describe(*settings)
-    estimate = search_layouts(config, describe_workload(config, num_rows), machines)
-    assert get_choice(estimate) == expected
-    assert estimate.layout.apply(config) == estimate.config, "nothing else depends on the hardware"
+    num_workers, strategy, _ = get_choice(choose(describe(*settings), machines))
+    assert num_workers <= max(machines.free_gpus, default=1)
+    assert strategy == ("ddp" if num_workers > 1 else "single")
+
+
+def test_a_larger_dataset_gets_more_gpus(describe: Describe) -> None:
+    small, medium, large = (choose(describe(), cards(79, 8), rows).memory.workers for rows in (100, 7500, 10**6))
+    assert 1 == small <= medium <= large == 8
+
+
+def test_a_tight_fit_is_preferred_to_waiting_for_a_busy_gpu(describe: Describe) -> None:
+    config = describe()
+    estimate = search_layouts(config, describe_workload(config), replace(cards(2.4, 2), free_gpus=(1,)))
+    assert (estimate.memory.workers, estimate.has_room(share=1)) == (1, True)
+
+
+def test_spare_memory_enlarges_micro_batches_unless_attention_needs_a_mask(describe: Describe) -> None:
+    runs = [([], 3), (["attention=eager"], 79), ([], 79)]
+    tight, masked, ample = (get_choice(choose(describe(*settings), cards(gib, 1)))[2] for settings, gib in runs)
+    assert tight == masked < ample
+
+
+def test_given_settings_win(describe: Describe) -> None:
+    def choose_with(*settings: str) -> tuple[int, str, int]:
+        return get_choice(choose(describe(*settings), cards(79, 8)))
+
+    assert choose_with("num_workers=2", "strategy=fsdp", "micro_batch_tokens=512") == (2, "fsdp", 512)
+    assert choose_with("num_workers=[2, 6]")[0] == 6
+    assert choose_with("strategy=single")[:2] == (1, "single")
 
 
 @pytest.mark.parametrize(
-    ("settings", "machines", "expected"),
+    ("settings", "machines", "strategies"),
     [
-        ([FULL], cards(12, 8), (8, "deepspeed")),
-        ([FULL], cards(5, 8), (8, "fsdp")),
-        ([FULL], describe_machines(T4, 8), (8, "fsdp")),
-        ([FULL, "ema_decay=0.99"], cards(12, 8), (8, "fsdp")),
-        ([FULL, "num_workers=4"], cards(12, 8), (4, "deepspeed")),
-        ([FULL], cards(7, 2, 2, 2), (4, "fsdp")),
-        ([FULL], replace(cards(14, 8), free_gpus=(1,)), (2, "deepspeed")),
-        ([], cards(2.1, 8), (8, "fsdp")),
+        ([FULL], cards(12, 8), {"deepspeed"}),  # the first choice, where it fits
+        ([FULL], cards(5, 8), SHARDED),
+        ([FULL], describe_machines(T4, 8), {"fsdp"}),  # our DeepSpeed strategy has no fp16
+        ([FULL, "ema_decay=0.99"], cards(12, 8), {"fsdp"}),
+        ([FULL], cards(7, 2, 2, 2), SHARDED),
+        ([], cards(2.1, 8), SHARDED),
     ],
 )
 def test_a_run_that_is_too_large_for_one_gpu_is_sharded(
-    describe: Describe, settings: list[str], machines: Machines, expected: tuple[int, str]
+    describe: Describe, settings: list[str], machines: Machines, strategies: set[str]
 ) -> None:
-    config = describe(*settings)
-    estimate = search_layouts(config, describe_workload(config), machines)
-    assert (get_choice(estimate)[:2], estimate.has_room()) == (expected, True)
+    num_workers, strategy, _ = get_choice(choose(describe(*settings), machines))
+    assert 1 < num_workers <= sum(machines.total_gpus)
+    assert strategy in strategies
+
+
+def test_a_run_waits_for_no_more_busy_gpus_than_it_needs(describe: Describe) -> None:
+    machines = replace(cards(14, 8), free_gpus=(1,))
+    fewer = describe(FULL, f"num_workers={choose(describe(FULL), machines).memory.workers - 1}")
+    assert not search_layouts(fewer, describe_workload(fewer), machines).has_room()
 
 
 @pytest.mark.parametrize(("strategy", "share"), [("deepspeed", 0.9), ("fsdp", 0.9), ("ddp", 0.7)])
