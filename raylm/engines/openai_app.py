@@ -5,11 +5,11 @@ agent server need the app itself, so this module reproduces that command's steps
 """
 
 from argparse import Namespace
-from collections.abc import Awaitable, Callable, Sequence
-from contextlib import AbstractAsyncContextManager
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING, Any, NoReturn, Protocol
 
-from raylm.engines.shared_memory import detach_resource_tracker
+from raylm.engines.shared_memory import detach_resource_tracker, unlink_cpu_segments
 from raylm.engines.versions import NEWER_UNSAFE_ROUTES, import_cli_args
 from raylm.errors import ServingError
 
@@ -53,12 +53,15 @@ def parse_server_args(argv: Sequence[str]) -> Namespace:
     return server_args
 
 
-def open_engine(server_args: Namespace) -> "AbstractAsyncContextManager[AsyncLLM]":
-    """Returns a context manager that starts an engine the way `vllm serve` does and shuts it down on exit."""
+@asynccontextmanager
+async def open_engine(server_args: Namespace) -> "AsyncIterator[AsyncLLM]":
+    """Starts an engine the way `vllm serve` does, and shuts it down after the block."""
     from vllm.entrypoints.launchers.api_server.entry import build_async_engine_client
 
     detach_resource_tracker()
-    return build_async_engine_client(server_args)
+    async with build_async_engine_client(server_args) as engine:
+        unlink_cpu_segments()
+        yield engine
 
 
 async def build_openai_app(engine: "AsyncLLM", server_args: Namespace) -> "FastAPI":

@@ -7,7 +7,11 @@ would die with them: Ray kills an actor's children, and a local engine is killed
 import os
 import subprocess
 import sys
+from contextlib import suppress
 from multiprocessing import resource_tracker
+from pathlib import Path
+
+import psutil
 
 _TRACKER = """
 import os, sys
@@ -35,3 +39,18 @@ def detach_resource_tracker() -> None:
     )
     os.close(reader)
     tracker._fd = writer  # type: ignore[attr-defined]
+
+
+def unlink_cpu_segments() -> None:
+    """Removes the names of the segments through which a started engine's CPU workers exchange tensors.
+
+    vLLM creates them in C++, so the tracker doesn't know them. All workers have mapped them by now, and the memory is
+    freed when the last one ends.
+    """
+    segments = set(map(str, Path("/dev/shm").glob("*-cpushm_*")))
+    if not segments:
+        return
+    for child in psutil.Process().children(recursive=True):
+        with suppress(psutil.Error):
+            for path in segments.intersection(mapping.path for mapping in child.memory_maps()):
+                Path(path).unlink(missing_ok=True)

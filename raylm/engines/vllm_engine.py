@@ -17,7 +17,7 @@ from raylm.engines.defaults import prepare_engine
 from raylm.engines.fp32_support import FP32_NAMES, check_fp32_support, has_4bit_weights, has_latent_attention
 from raylm.engines.installation import explain_missing_vllm
 from raylm.engines.precision import choose_inference_precision
-from raylm.engines.shared_memory import detach_resource_tracker
+from raylm.engines.shared_memory import detach_resource_tracker, unlink_cpu_segments
 from raylm.engines.tokenizer import make_tokenizer_options
 from raylm.engines.tool_parsers import find_tokenizer_folder
 from raylm.engines.vllm_errors import USE_TRANSFORMERS, explain_start_error, find_start_error
@@ -318,13 +318,13 @@ def load_engine(
     engine_args |= prepare_engine(folder, engine_args, use_gpu=use_gpu)
     engine_args |= make_tokenizer_options(find_tokenizer_folder(folder, engine_args), engine_args)
     try:
-        if asynchronous:
-            return AsyncLLMEngine.from_engine_args(AsyncEngineArgs(**engine_args))
-        return LLM(**engine_args)
+        engine = AsyncLLMEngine.from_engine_args(AsyncEngineArgs(**engine_args)) if asynchronous else LLM(**engine_args)
     except (ValueError, RuntimeError, OSError) as error:
         unknown = explain_unknown_type(folder, files.config, error)
         reason = (asynchronous and find_start_error()) or _extract_reason(error)
         raise unknown or explain_start_error(folder, reason) from None
+    unlink_cpu_segments()
+    return engine
 
 
 def make_sampling_params(

@@ -10,7 +10,8 @@ from subprocess import PIPE
 import psutil
 import pytest
 
-from raylm.config.inference import InferenceConfig
+from raylm.config.inference import InferenceConfig, SamplingConfig
+from raylm.inference.backends.protocol import Completion, Request
 from raylm.inference.launch import open_engine
 from raylm.inference.plan import EnginePlan, GenerationLoad, plan_engines
 from tests.support.processes import is_running
@@ -68,6 +69,8 @@ def test_a_killed_script_leaves_nothing(tmp_path: Path) -> None:
 @pytest.mark.usefixtures("ray_cluster")
 def test_a_closed_actor_leaves_nothing(tmp_path: Path) -> None:
     model = build_tiny_model(tmp_path / "model", hidden_size=128)
-    with open_engine(replace(plan_split(str(model)), uses_ray=True)):
+    with open_engine(replace(plan_split(str(model)), uses_ray=True)) as started:
         engine = find_engine()
+        [(_, completion)] = started.generate([Request("Hi", SamplingConfig(max_tokens=2))])
+        assert isinstance(completion, Completion)
     wait_until_gone(*engine)
