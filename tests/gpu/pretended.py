@@ -173,6 +173,8 @@ def run(func: Any, args: Any, kwargs: Any) -> Any:
     kwargs.pop("pin_memory", None)
     if device is not None and to_gpu:  # the planner needs the meta device
         kwargs["device"] = torch.device("cpu")
+    if to_gpu and func in (aten.uniform_.default, aten.normal_.default):
+        torch.rand(1)  # with the same seed, a GPU draws other numbers than a CPU
     # Three functions that GPUs have for more data types than CPUs.
     if func is aten._softmax.default and args[2]:
         args = (args[0].float(), args[1], False)

@@ -18,6 +18,7 @@ from tests.support.families import FAMILIES
 from tests.support.gradient_faults import AGREE, plant_fault, record_messages
 from tests.support.ranks import Ranks
 from tests.support.settings import PLAIN_FULL
+from tests.support.suites import slow_after
 from tests.support.tiny_model import build_tiny_model
 
 pytestmark = [pytest.mark.integration, NEEDS_CPU_BUILD]
@@ -26,10 +27,10 @@ FAST = ("llama", "gemma3_text", "gpt_oss", "qwen3_moe")
 """Families with each kind of mask. The others are slow tests."""
 SETTINGS = {
     "full": ["training.gradient_checkpointing=false"],
-    "flex": ["model.attention=flex_attention"],
     "lora": ["training.method=lora", "training.gradient_checkpointing=offload"],
     "lisa": ["training.method=lisa", "lisa.num_active_layers=1", "lisa.interval_steps=1"],
     "dpo": ["objective.name=dpo"],
+    "flex": ["model.attention=flex_attention"],
     "reward": ["objective.name=reward"],
     "distill": ["objective.name=distill", "objective.teacher={teacher}"],
 }
@@ -67,12 +68,29 @@ def train(rank: int, world_size: int, model: Path, folder: Path, settings: list[
 
 
 @pytest.mark.parametrize("has_flash", [False, pytest.param(True, marks=pytest.mark.slow)], ids=["varlen", "flash"])
-@pytest.mark.parametrize("name", SETTINGS)
+@pytest.mark.parametrize("name", slow_after(4, SETTINGS))
 def test_steps_are_those_of_a_cpu(name: str, has_flash: bool, process: Ranks, model: Path, tmp_path: Path) -> None:
     teacher = build_tiny_model(tmp_path / "teacher") if name == "distill" else None
     settings = [one.format(teacher=teacher) for one in SETTINGS[name]]
     [(expected, found)] = process.run(1, train, model, tmp_path, settings, has_flash)
     np.testing.assert_allclose(found, expected, rtol=3e-2)
+
+
+def list_differing_weights(rank: int, world_size: int, model: Path) -> list[str]:
+    """Returns the weights of a new adapter that differ between the CPU and the pretended GPU."""
+    from tests.gpu.pretended import GPU, pretended_gpu
+    from tests.trainer.support import CPU, load_module, make_config
+
+    config = make_config(model, Path("unused"), "training.method=lora")
+    expected = dict(load_module(config, CPU, "fp32").named_trainable_parameters())
+    with pretended_gpu():
+        found = dict(load_module(config, GPU, "fp32").named_trainable_parameters())
+        assert all(weight.is_cuda for weight in found.values())
+        return [name for name, weight in expected.items() if not weight.equal(found[name].cpu())]
+
+
+def test_a_seed_gives_the_same_adapter_on_every_device(process: Ranks, model: Path) -> None:
+    assert process.run(1, list_differing_weights, model) == [[]]
 
 
 def train_with_fault(rank: int, world_size: int, model: Path, folder: Path, fault: str, settings: list[str]) -> Any:
@@ -264,15 +282,18 @@ def compare_prefix_trees(rank: int, world_size: int, attention: str, feature: st
 
 @pytest.mark.parametrize(
     ("attention", "feature", "option"),
-    [
-        ("varlen", "plain", ""),
-        ("varlen", "latent", ""),
-        ("varlen", "window", "checkpointing"),
-        ("varlen", "gated delta", ""),
-        ("flash_attention_2", "plain", "checkpointing"),
-        ("flash_attention_2", "softcap", ""),
-        ("segments", "sinks", ""),
-    ],
+    slow_after(
+        3,
+        [
+            ("varlen", "plain", ""),
+            ("varlen", "latent", ""),
+            ("varlen", "window", "checkpointing"),
+            ("varlen", "gated delta", ""),
+            ("flash_attention_2", "plain", "checkpointing"),
+            ("flash_attention_2", "softcap", ""),
+            ("segments", "sinks", ""),
+        ],
+    ),
 )
 def test_prefix_trees_change_no_output_or_gradient(attention: str, feature: str, option: str, process: Ranks) -> None:
     process.run(1, compare_prefix_trees, attention, feature, option)

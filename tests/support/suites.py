@@ -12,7 +12,7 @@ tests that need a missing GPU or vLLM.
 import functools
 import os
 from collections import defaultdict
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from pathlib import Path
 from typing import Any, TypeVar
@@ -84,6 +84,14 @@ def suite_of(item: pytest.Item) -> str:
     if _fixtures(item) & set(STARTS):
         return "integration"
     return "lint" if item.nodeid.startswith("tests/repository/") else "fast"
+
+
+def slow_after(count: int, cases: Iterable[Any]) -> list[Any]:
+    """Returns cases for `parametrize`, of which only the first `count` run in CI. A tuple has several arguments."""
+    return [
+        pytest.param(*(case if isinstance(case, tuple) else [case]), marks=[] if index < count else pytest.mark.slow)
+        for index, case in enumerate(cases)
+    ]
 
 
 def skip_without_vllm() -> None:

@@ -8,11 +8,14 @@ To train all embeddings, `modules_to_save` gives them a trainable copy. If they'
 """
 
 import logging
+import math
 import warnings
 from collections.abc import Sequence
+from functools import partial
 from typing import TYPE_CHECKING
 
 import torch
+from torch import nn
 
 from raylm.config.trainer import LoraConfig
 from raylm.errors import ModelError
@@ -22,6 +25,7 @@ from raylm.models.vocabulary import get_new_token_ids
 
 if TYPE_CHECKING:
     from peft import PeftConfig, PeftModel
+    from peft.tuners.lora import LoraLayer
     from transformers import PreTrainedConfig, PreTrainedModel
 
 logger = logging.getLogger(__name__)
@@ -84,14 +88,22 @@ def add_lora(model: "PreTrainedModel", config: LoraConfig, *, seed: int, vision_
     # Initialize again: PEFT has rounded the values to the data type of the base, which depends on the strategy.
     with torch.random.fork_rng(devices=[]):  # checks and exports call this on the CPU, in the process of the user
         torch.default_generator.manual_seed(seed)
-        if any(parameter.is_cuda for parameter in peft_model.parameters()):
-            torch.cuda.manual_seed_all(seed)
         for layer in peft_model.modules():
             if isinstance(layer, LoraLayer):
-                layer.reset_lora_parameters(peft_model.active_adapter, True)
+                _draw_initial_values(layer)
                 if config.use_dora:  # also the norms of the base
                     layer.lora_variant[peft_model.active_adapter].init(layer, adapter_name=peft_model.active_adapter)
     return peft_model
+
+
+def _draw_initial_values(layer: "LoraLayer") -> None:
+    """Like PEFT's `reset_lora_parameters`, but always on the CPU, because a GPU draws other numbers from the same seed.
+    The adapter's other matrix is already zero."""
+    draws = [(linear.weight, partial(nn.init.kaiming_uniform_, a=math.sqrt(5))) for linear in layer.lora_A.values()]
+    draws += [(weight, partial(nn.init.normal_)) for weight in layer.lora_embedding_B.values()]
+    for weight, draw in draws:
+        if not weight.is_meta:
+            weight.detach().copy_(draw(torch.empty_like(weight, device="cpu")))
 
 
 def apply_peft_config(model: "PreTrainedModel", peft_config: "PeftConfig") -> "PeftModel":
