@@ -31,6 +31,7 @@ from tests.support.machines import (
     trace_exactly,
 )
 from tests.support.model_sizes import GIB, describe_text
+from tests.support.suites import slow_after
 from tests.training.planning.support import FULL, GRPO, Describe, cards, get_choice
 
 pytestmark = pytest.mark.integration
@@ -91,14 +92,17 @@ def test_given_settings_win(describe: Describe) -> None:
 
 @pytest.mark.parametrize(
     ("settings", "machines", "strategies"),
-    [
-        ([FULL], cards(12, 8), {"deepspeed"}),  # the first choice, where it fits
-        ([FULL], cards(5, 8), SHARDED),
-        ([FULL], describe_machines(T4, 8), {"fsdp"}),  # our DeepSpeed strategy has no fp16
-        ([FULL, "ema_decay=0.99"], cards(12, 8), {"fsdp"}),
-        ([FULL], cards(7, 2, 2, 2), SHARDED),
-        ([], cards(2.1, 8), SHARDED),
-    ],
+    slow_after(
+        3,
+        [
+            ([FULL], cards(12, 8), {"deepspeed"}),  # the first choice, where it fits
+            ([FULL], cards(5, 8), SHARDED),
+            ([FULL], describe_machines(T4, 8), {"fsdp"}),  # our DeepSpeed strategy has no fp16
+            ([FULL, "ema_decay=0.99"], cards(12, 8), {"fsdp"}),
+            ([FULL], cards(7, 2, 2, 2), SHARDED),
+            ([], cards(2.1, 8), SHARDED),
+        ],
+    ),
 )
 def test_a_run_that_is_too_large_for_one_gpu_is_sharded(
     describe: Describe, settings: list[str], machines: Machines, strategies: set[str]
@@ -168,19 +172,22 @@ def test_a_choice_traces_once_per_checkpointing_mode_on_gpus_and_never_on_cpus(
 
 @pytest.mark.parametrize(
     ("settings", "machines", "advice"),
-    [
-        ([FULL], cards(13.4, 1), "method=lora"),
-        ([FULL, "freeze=[norm]"], cards(1.6, 1), "method=qlora freeze=[]"),
-        ([FULL, "learning_rate=1e-5"], cards(12, 1), "method=lora learning_rate=auto"),
-        ([FULL, "num_workers=1"], cards(12, 8), "num_workers=auto"),
-        ([FULL, "strategy=ddp"], cards(12, 8), "strategy=auto"),
-        ([FULL], replace(cards(12, 1), can_grow=True), "num_workers=2"),
-        ([FULL, "strategy=fsdp", "cpu_offload=true"], cards(79, 1, host_gib=8), "fsdp=null strategy=auto"),
-        (["method=lisa"], cards(7, 1), "lisa.num_active_layers=1"),
-        (["method=lisa"], cards(79, 1, host_gib=3), "method=lora"),
-        ([FULL, "precision=fp32"], Machines(host_bytes=12 * GIB, use_gpu=False), "method=lora"),
-        (["objective=grpo", "rewards=r.py:f"], cards(1.6, 1), ""),
-    ],
+    slow_after(
+        2,
+        [
+            ([FULL], cards(13.4, 1), "method=lora"),
+            ([FULL, "freeze=[norm]"], cards(1.6, 1), "method=qlora freeze=[]"),
+            ([FULL, "learning_rate=1e-5"], cards(12, 1), "method=lora learning_rate=auto"),
+            ([FULL, "num_workers=1"], cards(12, 8), "num_workers=auto"),
+            ([FULL, "strategy=ddp"], cards(12, 8), "strategy=auto"),
+            ([FULL], replace(cards(12, 1), can_grow=True), "num_workers=2"),
+            ([FULL, "strategy=fsdp", "cpu_offload=true"], cards(79, 1, host_gib=8), "fsdp=null strategy=auto"),
+            (["method=lisa"], cards(7, 1), "lisa.num_active_layers=1"),
+            (["method=lisa"], cards(79, 1, host_gib=3), "method=lora"),
+            ([FULL, "precision=fp32"], Machines(host_bytes=12 * GIB, use_gpu=False), "method=lora"),
+            (["objective=grpo", "rewards=r.py:f"], cards(1.6, 1), ""),
+        ],
+    ),
 )
 def test_a_refusal_has_advice_that_fits(
     describe: Describe, settings: list[str], machines: Machines, advice: str, caplog: pytest.LogCaptureFixture
@@ -198,15 +205,18 @@ def test_a_refusal_has_advice_that_fits(
 
 @pytest.mark.parametrize(
     ("settings", "machines"),
-    [
-        ([FULL], cards(13.6, 1)),
-        ([FULL, "strategy=fsdp", "cpu_offload=true"], cards(1, 1)),
-        (["precision=bf16"], Machines(host_bytes=PROCESS_BYTES + GIB, use_gpu=False)),
-        ([], Machines(free_gpus=(8,), total_gpus=(8,))),
-        (["num_workers=64"], Machines(can_grow=True)),
-        ([FULL, "num_workers=[1, 8]"], cards(12, 8)),
-        ([], describe_machines(replace(T4, is_busy=True), 7)),
-    ],
+    slow_after(
+        2,
+        [
+            ([FULL], cards(13.6, 1)),
+            ([FULL, "strategy=fsdp", "cpu_offload=true"], cards(1, 1)),
+            (["precision=bf16"], Machines(host_bytes=PROCESS_BYTES + GIB, use_gpu=False)),
+            ([], Machines(free_gpus=(8,), total_gpus=(8,))),
+            (["num_workers=64"], Machines(can_grow=True)),
+            ([FULL, "num_workers=[1, 8]"], cards(12, 8)),
+            ([], describe_machines(replace(T4, is_busy=True), 7)),
+        ],
+    ),
     ids=["activations", "offloaded", "memory-mapped", "unknown size", "no node", "elastic minimum", "busy"],
 )
 def test_what_is_uncertain_only_gets_a_warning(
@@ -319,17 +329,20 @@ def plan_online(config: TrainConfig, gib: float, *gpus_by_node: int) -> LayoutEs
 
 @pytest.mark.parametrize(
     ("settings", "gib", "gpus", "num_workers", "is_shared"),
-    [
-        ([], 24, [1], 1, True),
-        ([], 24, [8], 8, True),
-        ([], 24, [8, 8], 8, True),
-        (["num_workers=2"], 24, [8], 2, True),
-        ([], 4, [8], 7, False),
-        (["num_engines=2"], 24, [8], 6, False),
-        (["max_staleness=1"], 24, [8], 7, False),
-        (["max_staleness=1"], 24, [1], 1, True),
-        (["rollout.engine.tensor_parallel_size=2"], 24, [8], 6, False),
-    ],
+    slow_after(
+        2,
+        [
+            ([], 24, [1], 1, True),
+            ([], 24, [8], 8, True),
+            ([], 24, [8, 8], 8, True),
+            (["num_workers=2"], 24, [8], 2, True),
+            ([], 4, [8], 7, False),
+            (["num_engines=2"], 24, [8], 6, False),
+            (["max_staleness=1"], 24, [8], 7, False),
+            (["max_staleness=1"], 24, [1], 1, True),
+            (["rollout.engine.tensor_parallel_size=2"], 24, [8], 6, False),
+        ],
+    ),
 )
 def test_every_gpu_generates_unless_the_engines_need_their_own(
     describe: Describe, settings: list[str], gib: float, gpus: list[int], num_workers: int, is_shared: bool
@@ -356,12 +369,15 @@ def test_an_online_run_counts_its_engine_and_reference_weights(describe: Describ
 
 @pytest.mark.parametrize(
     ("settings", "gib", "num_gpus", "advice"),
-    [
-        ([], 3.6, 1, ""),
-        (["num_workers=2"], 3.6, 2, "num_workers=auto"),
-        ([FULL], 12, 1, "method=lora"),
-        (["rollout.engine.dtype=float32"], 3.6, 4, "rollout.engine.tensor_parallel_size=2"),
-    ],
+    slow_after(
+        2,
+        [
+            ([], 3.6, 1, ""),
+            (["num_workers=2"], 3.6, 2, "num_workers=auto"),
+            ([FULL], 12, 1, "method=lora"),
+            (["rollout.engine.dtype=float32"], 3.6, 4, "rollout.engine.tensor_parallel_size=2"),
+        ],
+    ),
 )
 def test_an_online_refusal_has_advice_that_fits(
     describe: Describe, settings: list[str], gib: float, num_gpus: int, advice: str
