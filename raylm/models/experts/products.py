@@ -73,9 +73,13 @@ def multiply_grouped(rows: Tensor, matrices: Tensor, ends: Tensor) -> Tensor:
 def _run_experts(
     experts: nn.Module, hidden_states: Tensor, *args: Tensor, **kwargs: Tensor | Mapping[str, Update] | None
 ) -> Tensor:
-    """torch.compile supports grouped products only in bf16. In other types, it would fail at each of them in turn."""
+    """torch.compile supports grouped products only in bf16. In other types, it would fail at each of them in turn.
+
+    With adapters, they fail in bf16 too: PyTorch 2.13's Inductor drops the copy that gives B the layout that the kernel
+    needs. They can be compiled once its lowering of `_grouped_mm` constrains the strides.
+    """
     compute: Callable[..., Tensor] = _compute_experts
-    if get_matmul_dtype(hidden_states) != torch.bfloat16:
+    if get_matmul_dtype(hidden_states) != torch.bfloat16 or kwargs.get("updates"):
         compute = _compute_experts_uncompiled
     return compute(experts, hidden_states, *args, **kwargs)
 

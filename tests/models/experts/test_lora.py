@@ -24,6 +24,7 @@ from raylm.models.lora import targets
 from raylm.models.lora.apply import add_lora
 from raylm.models.lora.files import adopt_adapter_settings, check_adapter_folder, check_cpu_lora_support
 from raylm.models.lora.load import continue_adapter
+from raylm.models.structure import get_decoder_blocks
 from raylm.objectives.module import LossModule
 from raylm.training.checks.method import check_method
 from raylm.utils.device import autocast
@@ -249,3 +250,19 @@ def test_on_cpus_a_model_with_experts_is_served_without_adapters(published: Publ
     check_cpu_lora_support(str(published("gemma4_e")))
     with pytest.raises(ModelError, match=r"has experts, so vLLM cannot run it with an adapter on CPUs. Merge it"):
         check_cpu_lora_support(str(published("gemma4_moe")))
+
+
+def test_a_compiled_model_has_the_same_gradients_in_bf16(published: Any) -> None:
+    model = build_adapted(published("qwen3_moe"), EXPERTS)
+    module = LossModule(model).train()
+    weights = [weight for weight in module.parameters() if weight.requires_grad]
+
+    def compute_gradient() -> Tensor:
+        with autocast("bf16", CPU):
+            loss = module(BATCH)[0]
+        return torch.cat([gradient.flatten() for gradient in torch.autograd.grad(loss, weights)])
+
+    expected = compute_gradient()
+    for block in get_decoder_blocks(model):  # the rest of a block takes a minute to compile
+        block.mlp.experts.compile(dynamic=True)
+    assert (compute_gradient() - expected).norm() < 0.05 * expected.norm()
