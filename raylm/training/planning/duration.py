@@ -27,6 +27,9 @@ if TYPE_CHECKING:
 _CPU_UTILIZATION = (0.3, 1.0)
 _CPU_BF16_UTILIZATION = (0.05, 0.7)
 _GPU_UTILIZATION = (0.25, 0.9)
+_BLOCK_PASS_S = 0.013
+"""The most time that Python is expected to take to launch a decoder block's kernels for one micro-batch, forward and
+backward. It bounds the small steps in benchmarks/results/gpu.json, where the GPU mostly waits."""
 
 _A100_FLOPS = {"bf16": 312e12, "fp16": 312e12, "fp32": 19.5e12}
 """Peak FLOP/s for GPU plans that are made on a machine without a GPU."""
@@ -51,8 +54,14 @@ class Duration:
         return cls(seconds, seconds, f"{tokens_per_second:,.0f} tokens/s")
 
 
-def estimate_duration(flops: float, device: torch.device, *, precision: str, workers: int) -> Duration:
-    """Returns how long `flops` operations take with one GPU per worker, or on all of this machine's cores."""
+def estimate_duration(
+    flops: float, device: torch.device, *, precision: str, workers: int, block_passes: int = 0
+) -> Duration:
+    """Returns how long `flops` operations take with one GPU per worker, or on all of this machine's cores.
+
+    Args:
+        block_passes: The micro-batches of one worker, times the model's decoder blocks.
+    """
     if device.type == "cpu":
         low, high = _CPU_BF16_UTILIZATION if precision == "bf16" and has_native_bf16(device) else _CPU_UTILIZATION
         peak = measure_peak_flops(precision, device)
@@ -62,10 +71,14 @@ def estimate_duration(flops: float, device: torch.device, *, precision: str, wor
         has_gpu = torch.cuda.is_available()
         peak = workers * (measure_peak_flops(precision, device) if has_gpu else _A100_FLOPS[precision])
         name = torch.cuda.get_device_name(device) if has_gpu else "A100"
-        hardware = f"{workers} x {name}; not validated on GPUs"
+        hardware = f"{workers} x {name}"
     teraflops = float(f"{peak / 1e12:.3g}")
     assumption = f"{low:.0%} to {high:.0%} of {teraflops:,g} TFLOP/s ({hardware})"
-    return Duration(flops / (high * peak), flops / (low * peak), assumption)
+    max_s = flops / (low * peak)
+    if device.type != "cpu" and block_passes * _BLOCK_PASS_S > max_s:
+        max_s = block_passes * _BLOCK_PASS_S
+        assumption += ", or less while small steps wait for Python"
+    return Duration(flops / (high * peak), max_s, assumption)
 
 
 def estimate_min_seconds(flops: float, machines: Machines, *, precision: str, workers: int) -> float:

@@ -3,6 +3,7 @@
 It doesn't start Ray or read the weights, and checks the settings, model and files just as a real run would.
 """
 
+import math
 from collections.abc import Iterator
 from dataclasses import replace
 
@@ -15,7 +16,7 @@ from raylm.data.inspection.estimate import estimate_dataset
 from raylm.data.tokenization.table import TokenTable
 from raylm.errors import ConfigError
 from raylm.models.nf4 import count_original_elements
-from raylm.models.structure import unwrap_model
+from raylm.models.structure import get_decoder_blocks, unwrap_model
 from raylm.trainer.micro_batches import (
     PackingEstimate,
     estimate_packing,
@@ -112,7 +113,10 @@ def plan_training(
     if tokens_per_second is None:
         extra_flops = count_extra_flops(module, config, data.table.lengths, computed_ratio=packing.computed_ratio)
         paid_flops = (flops + extra_flops) * tokens / (1 - packing.idle_ratio)
-        duration = estimate_duration(paid_flops, device, precision=precision, workers=workers)
+        rank_tokens = tokens_per_step * packing.computed_ratio / workers
+        micro_batches = steps * math.ceil(rank_tokens / config.training.micro_batch_limit)
+        passes = micro_batches * len(get_decoder_blocks(module.model))
+        duration = estimate_duration(paid_flops, device, precision=precision, workers=workers, block_passes=passes)
     else:
         duration = Duration.from_throughput(tokens, tokens_per_second)
     traced = workload.describe_micro_batch(

@@ -36,7 +36,13 @@ def test_without_a_measurement_the_plan_shows_a_range_and_how_to_measure(model: 
 def test_without_a_gpu_each_worker_is_an_a100(precision: str, max_s: float, peak: str) -> None:
     duration = estimate_duration(312e12, torch.device("cuda"), precision=precision, workers=4)
     assert duration.max_s == pytest.approx(max_s)
-    assert duration.assumption == f"25% to 90% of {peak} TFLOP/s (4 x A100; not validated on GPUs)"
+    assert duration.assumption == f"25% to 90% of {peak} TFLOP/s (4 x A100)"
+
+
+def test_the_range_covers_a_small_step_that_was_measured_on_a_gpu() -> None:
+    """Four rows of GSM8K with LoRA on Llama 3.1 8B took 0.35 s on an H200, where the GPU mostly waits for Python."""
+    duration = estimate_duration(4 * 8e9 * 744, torch.device("cuda"), precision="bf16", workers=1, block_passes=32)
+    assert duration.min_s < 0.35 < duration.max_s
 
 
 @pytest.mark.parametrize("computed_ratio", [1.0, 0.25])
