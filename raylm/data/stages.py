@@ -8,6 +8,7 @@ import logging
 import math
 import pickle
 import resource
+import warnings
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -108,6 +109,8 @@ def stream_values(dataset: "Dataset", *, name: str) -> Iterator[Any]:
     """
     dataset.set_name(name)
     dataset.context.enable_progress_bars = False
+    # A stage's limit on tasks is a share of the CPUs, which a small dataset doesn't reach on a large machine.
+    warnings.filterwarnings("ignore", message="The maximum number of concurrent tasks", module="ray")
     ray_logger = logging.getLogger("ray.data")
     level = ray_logger.level  # which the user's own datasets keep
     ray_logger.setLevel(choose_log_level(logging.ERROR))
