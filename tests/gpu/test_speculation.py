@@ -1,6 +1,6 @@
 """Speculative decoding on a GPU, where vLLM uses other model runners and drafters than on a CPU.
 
-Run by `make test-gpu`. These tests have never run on a GPU.
+Run by `make test-gpu`. docs/gpu-status.md says how far these tests have run on a GPU.
 """
 
 from collections.abc import Callable
