@@ -77,7 +77,7 @@ def estimate_duration(
     max_s = flops / (low * peak)
     if device.type != "cpu" and block_passes * _BLOCK_PASS_S > max_s:
         max_s = block_passes * _BLOCK_PASS_S
-        assumption += ", or less while small steps wait for Python"
+        assumption += ", or slower, since small steps wait for Python"
     return Duration(flops / (high * peak), max_s, assumption)
 
 

@@ -114,7 +114,7 @@ def plan_training(
         extra_flops = count_extra_flops(module, config, data.table.lengths, computed_ratio=packing.computed_ratio)
         paid_flops = (flops + extra_flops) * tokens / (1 - packing.idle_ratio)
         rank_tokens = tokens_per_step * packing.computed_ratio / workers
-        micro_batches = steps * math.ceil(rank_tokens / config.training.micro_batch_limit)
+        micro_batches = steps * math.ceil(rank_tokens / workload.describe_micro_batch(config).tokens)
         passes = micro_batches * len(get_decoder_blocks(module.model))
         duration = estimate_duration(paid_flops, device, precision=precision, workers=workers, block_passes=passes)
     else:

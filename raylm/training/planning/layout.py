@@ -1,6 +1,6 @@
 """Plans a run's layout before the download, and refuses the run if it can't fit.
 
-The planner hasn't been validated on GPUs, so it refuses a run only if the weights, gradients and optimizer state alone
+The planner has few checks on real GPUs, so it refuses a run only if the weights, gradients and optimizer state alone
 don't fit, since their sizes are certain, or if raylm itself raised `max_seq_len` for long rows.
 """
 

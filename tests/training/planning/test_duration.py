@@ -39,6 +39,15 @@ def test_without_a_gpu_each_worker_is_an_a100(precision: str, max_s: float, peak
     assert duration.assumption == f"25% to 90% of {peak} TFLOP/s (4 x A100)"
 
 
+def test_a_gpu_plan_counts_no_more_micro_batches_than_rows(model: Path, tmp_path: Path) -> None:
+    data = tmp_path / "rows.jsonl"
+    data.write_text("".join(f'{{"text": "Hello, world {number}."}}\n' for number in range(8)))
+    settings = {**PLAIN_FULL, "model.path": str(model), "data.train": str(data), "run.output": str(tmp_path / "run")}
+    overrides = ["use_gpu=true", "num_workers=1", "num_epochs=1", "micro_batch_tokens=1"]
+    plan = raylm.plan(settings, overrides, memory_gib=24)
+    assert plan.duration.max_s == pytest.approx(8 * 2 * 0.013)  # rows, blocks, seconds
+
+
 def test_the_range_covers_a_small_step_that_was_measured_on_a_gpu() -> None:
     """Four rows of GSM8K with LoRA on Llama 3.1 8B took 0.35 s on an H200, where the GPU mostly waits for Python."""
     duration = estimate_duration(4 * 8e9 * 744, torch.device("cuda"), precision="bf16", workers=1, block_passes=32)
