@@ -81,6 +81,7 @@ import torch
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves, tree_map
 
+SOURCE = f"{Path(importlib.util.find_spec('raylm').origin).parent}/"
 GPU = torch.device("cuda", 0)
 aten = torch.ops.aten
 MIXES_DEVICES = {aten.copy_.default, aten._to_copy.default, aten._foreach_copy_.default}
@@ -92,7 +93,7 @@ waits: Counter[Any] = Counter()
 
 def note(kind: str) -> None:
     frame = sys._getframe(2)
-    while frame and not any(part in frame.f_code.co_filename for part in ("/raylm/", "/transformers/m")):
+    while frame and not any(part in frame.f_code.co_filename for part in (SOURCE, "/transformers/m")):
         frame = frame.f_back
     waits[kind, f"{Path(frame.f_code.co_filename).name}:{frame.f_lineno}" if frame else "?"] += 1
 
