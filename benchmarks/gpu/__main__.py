@@ -38,6 +38,7 @@ CASES: dict[str, Case] = {
     "lora": partial(training.compare_adapters, method="lora"),
     "lisa": training.fit_lisa,
     "serve": inference.compare_servers,
+    "compile": training.compare_compilation,
     "zero3": training.compare_zero3,
     "qlora": partial(training.compare_adapters, method="qlora"),
     "generate": inference.compare_generation,

@@ -37,6 +37,18 @@ def compare_zero3(bench: Bench) -> Iterator[Result]:
     yield from _compare(bench, prepare_model(bench, "llama-3.2-1b"), "full", zero3, [64], [TRL_TUNED])
 
 
+def compare_compilation(bench: Bench) -> Iterator[Result]:
+    """LoRA on Llama 3.1 8B with 64 rows a step, without and with `torch.compile`, whose cache starts empty."""
+    size, num_steps = (2, WARM_UP_STEPS + 1) if bench.is_rehearsal else (64, STEPS_BY_BATCH_SIZE[64])
+    data = write_conversations(bench, size * num_steps)
+    arguments = [str(prepare_model(bench, "llama-3.1-8b")), f"data={data}", f"global_batch_size={size}", "num_epochs=1"]
+    plain = _train(bench, "plain", [*arguments, "compile=false"])
+    yield Result("uncompiled", plain)
+    cache = {"TORCHINDUCTOR_CACHE_DIR": str(bench.locate_output("inductor"))}
+    compiled = _train(bench, "compiled", [*arguments, "compile=true"], cache)
+    yield Result("compiled", compiled | {"speed": compiled["tokens/s"] / plain["tokens/s"]})
+
+
 def fit_lisa(bench: Bench) -> Iterator[Result]:
     """The LISA example on Llama 2 7B, with rows of nearly 1,024 tokens and as much memory as a 24 GB card has.
 
@@ -132,12 +144,13 @@ def _plan(bench: Bench, arguments: Sequence[str]) -> Figures:
     }
 
 
-def _train(bench: Bench, name: str, arguments: Sequence[str]) -> Figures:
+def _train(bench: Bench, name: str, arguments: Sequence[str], variables: Mapping[str, str] | None = None) -> Figures:
     output = bench.locate_output(name)
-    run = bench.run_raylm("train", *arguments, "export.enabled=false", f"output={output}")
+    run = bench.run_raylm("train", *arguments, "export.enabled=false", f"output={output}", variables=variables)
     steps = [line for line in read_metrics(output) if "train/loss" in line]
     return summarize_steps(steps) | {
         "start s": steps[0]["time"] - run.started,
+        "warm-up s": steps[WARM_UP_STEPS - 1]["time"] - steps[0]["time"],
         "end s": run.started + run.seconds - steps[-1]["time"],
         "host GiB": max(step["memory/host_gib"] for step in steps),
     }
