@@ -91,6 +91,7 @@ def test_workers_that_have_scaled_to_zero_cause_a_warning() -> None:
     assert not list(check.find_unchecked_workers([head, Node({"CPU": 4}, {NODE_GROUP: "workers"})]))
 
 
+@pytest.mark.slow
 def test_two_ranks_report_their_bandwidth(ray_cluster: Any) -> None:
     """NCCL runs the same code, except for the choice of the device."""
     result = check.run_all_reduce(ray_cluster, "gloo", ray_cluster.nodes() * 2)

@@ -83,7 +83,7 @@ for call in (
 """
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_an_open_ray_client_connection_gets_the_advice_to_submit_a_job(
     ray_cluster: Any, tiny_model_dir: Path, tmp_path: Path
 ) -> None:

@@ -133,7 +133,7 @@ def test_only_this_users_recorded_cluster_is_found(
     assert find_cluster("auto")
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_plans_use_the_gpus_of_the_found_cluster(head: HeadNode, served_model_dir: Path) -> None:
     subprocess.run([sys.executable, "-c", ASK_FOR_NODES, served_model_dir], env=head.environment, check=True)
 

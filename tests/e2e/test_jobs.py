@@ -191,6 +191,7 @@ def test_train_zero3_runs_as_a_job(submit: Submit, tiny_model_dir: Path, tmp_pat
         assert noise not in job.stdout
 
 
+@pytest.mark.slow
 def test_train_on_dataset_runs_as_a_job(submit: Submit, tiny_model_dir: Path, tmp_path: Path) -> None:
     run_dir = tmp_path / "run"
     tickets = tmp_path / "tickets.csv"
@@ -204,6 +205,7 @@ def test_train_on_dataset_runs_as_a_job(submit: Submit, tiny_model_dir: Path, tm
         assert noise not in job.stdout
 
 
+@pytest.mark.slow
 def test_train_lisa_runs_as_a_job(submit: Submit, tmp_path: Path) -> None:
     model = build_tiny_model(tmp_path / "model", num_hidden_layers=4)
     run_dir = tmp_path / "run"
@@ -215,6 +217,7 @@ def test_train_lisa_runs_as_a_job(submit: Submit, tmp_path: Path) -> None:
     assert (run_dir / "export/model.safetensors").is_file()
 
 
+@pytest.mark.slow
 def test_a_plain_trainer_learns_from_raylms_tokens(submit: Submit, tiny_model_dir: Path, tmp_path: Path) -> None:
     rows = [{"question": question, "answer": answer} for question, answer in PAIRS * 4]
     with (tmp_path / "a.csv").open("w", newline="") as file:
@@ -228,6 +231,7 @@ def test_a_plain_trainer_learns_from_raylms_tokens(submit: Submit, tiny_model_di
     assert float(losses["2"]) < 0.9 * float(losses["1"])
 
 
+@pytest.mark.slow
 def test_sweep_optimizers_runs_as_a_job(submit: Submit, tiny_model_dir: Path, tmp_path: Path) -> None:
     folder = tmp_path / "sweep"
     job = submit(
@@ -374,6 +378,7 @@ def test_a_job_with_a_relative_run_dir_fails(submit: Submit) -> None:
     assert "is a relative path, but a Ray job runs in a temporary folder" in job.stdout
 
 
+@pytest.mark.slow
 def test_sweep_runs_as_a_job(submit: Submit, tiny_model_dir: Path, tmp_path: Path) -> None:
     """The base has no `output`, so it has the default, which is relative."""
     file = write_sweep(tmp_path, tiny_model_dir, Path("train.json"), Path("eval.json"))

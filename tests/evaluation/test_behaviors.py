@@ -15,6 +15,7 @@ import raylm
 from raylm.cli import main
 from tests.data.support import write_rows
 from tests.inference.backends.scripted_server import Reply, answer, listing, serve_script
+from tests.support.suites import slow_after
 
 NUM_ROWS = 12
 MAX_TOKENS = 60
@@ -161,7 +162,7 @@ def test_evaluations(old: str, grader: str, url: str, tmp_path: Path, capsys: py
 
 
 @pytest.mark.integration
-@pytest.mark.parametrize("grader", ["pattern", "reward"])
+@pytest.mark.parametrize("grader", slow_after(1, ["pattern", "reward"]))
 def test_saved_results(
     grader: str, url: str, tmp_path: Path, capsys: pytest.CaptureFixture[str], request: pytest.FixtureRequest
 ) -> None:

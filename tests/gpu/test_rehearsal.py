@@ -461,6 +461,7 @@ def train_trials(rank: int, world_size: int, model: Path, data: Path, folder: Pa
     return losses
 
 
+@pytest.mark.slow
 def test_a_process_that_holds_a_gpu_trains_one_run_after_another(
     process: Ranks, model: Path, write_dataset: WriteDataset, tmp_path: Path
 ) -> None:

@@ -79,6 +79,7 @@ def count_calls(rank: int, world_size: int, model: Path) -> list[tuple[int, int]
     return counts
 
 
+@pytest.mark.slow
 def test_the_calls_of_qwen_3_5_do_not_grow_with_the_conversations(process: Ranks, published: Published) -> None:
     [[(one, kernel_calls), (forty, same_kernel_calls)]] = process.run(1, count_calls, published("qwen3_5"))
     assert kernel_calls == same_kernel_calls == 2  # one linear layer, and its recomputation
@@ -156,6 +157,7 @@ def test_a_kernel_that_ignores_boundaries_is_replaced_before_step_1(process: Ran
     assert result["kernel calls"] == 1
 
 
+@pytest.mark.slow
 def test_a_kernel_with_wrong_gradients_stops_the_run_with_advice_that_works(
     process: Ranks, qwen: Path, tmp_path: Path
 ) -> None:

@@ -120,16 +120,16 @@ EVERY_COMMIT = {
     ("sft", 2): ("train", "explain", "evaluate"),
     ("lisa", 1): ("train", "resume", "explain"),
     ("dpo", 1): ("train", "resume", "explain"),
-    ("dpo_windows", 1): ("train", "resume", "explain", "evaluate"),
     ("kto", 1): ENTRY_POINTS,
-    ("grpo", 1): ENTRY_POINTS,
     ("part_windows", 1): ("train", "resume", "evaluate"),
     ("distill", 1): ENTRY_POINTS,
     ("images", 1): ("train", "resume", "explain"),
 }
 """(configuration, workers) -> the entry points in `make test-integration`."""
 SLOW = {
+    ("grpo", 1): ENTRY_POINTS,
     ("sft_windows", 1): ("train", "resume", "explain"),
+    ("dpo_windows", 1): ("train", "resume", "explain", "evaluate"),
     ("kto_windows", 1): ("train", "resume", "explain"),
     ("images_windows", 1): ENTRY_POINTS,
     ("part_windows", 1): ("explain",),

@@ -66,6 +66,7 @@ def test_only_a_ray_dataset_is_tokenized_by_ray_data_and_the_losses_are_equal(
     assert "data.train" in next(fault.remedy for fault in caught.value.faults if fault.where == "datasets")
 
 
+@pytest.mark.slow
 def test_a_random_dataset_runs_once_and_the_run_resumes_with_its_snapshot(tiny_model_dir: Path, tmp_path: Path) -> None:
     import ray.data
 

@@ -118,6 +118,7 @@ def solve(row):
 """
 
 
+@pytest.mark.slow
 def test_an_agent_trains_on_what_the_engine_has_sampled(settings: dict[str, Any], tmp_path: Path) -> None:
     """It only knows the openai package. One of two prompts fails, which costs only its answers."""
     (tmp_path / "agent.py").write_text(AGENT)

@@ -86,7 +86,7 @@ def run_on_a_t4(rank: int, world_size: int, folder: Path) -> None:
 
 
 @NEEDS_CPU_BUILD
-@pytest.mark.integration
+@pytest.mark.slow
 def test_each_role_on_a_t4(tmp_path: Path) -> None:
     ranks = PretendedRanks()
     try:

@@ -70,6 +70,7 @@ def test_an_unused_column_is_nowhere_after_a_run_a_sweep_and_an_evaluation(
     assert any("/datasets/" in name for name in find_text(question, stored))
 
 
+@pytest.mark.slow
 def test_a_ray_datasets_tasks_save_only_the_used_columns(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     import ray.data
 

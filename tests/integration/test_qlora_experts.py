@@ -49,6 +49,7 @@ def read_curve(lines: list[dict[str, Any]]) -> np.ndarray:
     return np.array([(line["train/loss"], line["train/grad_norm"]) for line in lines if "train/loss" in line])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("world_size", "num_experts", "settings"),
     [

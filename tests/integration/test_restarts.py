@@ -259,6 +259,7 @@ def test_a_trial_restarts_and_reports_each_step_once(config: TrainConfig, tmp_pa
     assert (trial.state, [report.step for report in trial.reports]) == ("finished", [2, 4])
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("ray_cluster")
 def test_on_ray_train_a_lost_worker_returns_to_the_newest_checkpoint_within_its_attempt(
     config: TrainConfig, tmp_path: Path

@@ -26,6 +26,7 @@ class Preempt(raylm.Callback):
 """
 
 
+@pytest.mark.slow
 def test_all_commands_name_the_same_step(
     tiny_model_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

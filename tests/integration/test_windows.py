@@ -27,6 +27,7 @@ from tests.integration.window_support import format_rows, read_steps, write_mix
 from tests.support import in_process
 from tests.support.processes import command_line
 from tests.support.settings import PLAIN_FULL
+from tests.support.suites import slow_after
 
 NUM_ROWS = 160
 NUM_STEPS = 40
@@ -52,6 +53,7 @@ def settings(tiny_model_dir: Path, tmp_path: Path) -> dict[str, Any]:
     }
 
 
+@pytest.mark.slow
 def test_a_sorted_file_in_a_mix_is_learned_from_four_windows(
     ray_cluster: Any, settings: dict[str, Any], tmp_path: Path
 ) -> None:
@@ -84,7 +86,7 @@ def test_a_sorted_file_in_a_mix_is_learned_from_four_windows(
     assert tokenizer.decode(answers) == "WXYZ" * 25
 
 
-@pytest.fixture(params=[0.7, 1.4], ids=["too_low", "too_high"])
+@pytest.fixture(params=slow_after(1, [0.7, 1.4]), ids=["too_low", "too_high"])
 def misestimated(
     request: pytest.FixtureRequest, settings: dict[str, Any], monkeypatch: pytest.MonkeyPatch
 ) -> dict[str, Any]:

@@ -59,6 +59,7 @@ def measure_difference(rollouts: list[Rollout], base: Path, checkpoint: Path) ->
     return torch.cat(differences).abs().mean().item()
 
 
+@pytest.mark.slow
 @pytest.mark.needs_vllm
 @pytest.mark.usefixtures("ray_cluster", "bf16_rollouts")
 def test_a_bf16_engine_samples_from_each_version_of_the_adapter(tmp_path: Path) -> None:

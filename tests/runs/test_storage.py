@@ -312,6 +312,7 @@ def test_a_run_that_its_callback_ended_is_finished(train: Train, tmp_path: Path)
     assert train(*settings).steps == 3
 
 
+@pytest.mark.slow
 def test_machines_share_the_cache_for_data_in_the_runs_bucket(
     train: Train, tiny_model_dir: Path, tmp_path: Path
 ) -> None:

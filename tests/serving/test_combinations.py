@@ -1,9 +1,8 @@
 """Every kind of export on a server, with or without a gateway, through everything that uses a server. A new kind of
 export adds its row to MODELS, and its name to a layout.
 
-All models are trained here, each to give other completions, so a server with a wrong one fails. `make test-integration`
-has the servers in EVERY_COMMIT, and `make test-slow` the one that needs AVX-512. This file has a cluster of its own, so
-that it runs in parallel with the files that share one.
+All models are trained here, each to give other completions, so a server with a wrong one fails. This file has a cluster
+of its own, so that it runs in parallel with the files that share one.
 """
 
 import json
@@ -86,9 +85,12 @@ class Layout:
     names: tuple[str, ...]
 
 
-EVERY_COMMIT = (Layout("gateway", ("int8", "images")), Layout("direct", ("adapter",)))
-SLOW = (Layout("gateway", ("int4", "fp8")),)
 NEEDS_AVX512 = pytest.mark.skipif(cpu_lacks("avx512f"), reason="run on a CPU with AVX-512 for INT4 and FP8")
+LAYOUTS = {
+    Layout("direct", ("adapter",)): [],
+    Layout("gateway", ("int8", "images")): [pytest.mark.slow],
+    Layout("gateway", ("int4", "fp8")): [pytest.mark.slow, NEEDS_AVX512],
+}
 
 
 def train(folder: Path, run: str, model: Path, rows: list[dict[str, Any]], **settings: Any) -> None:
@@ -278,15 +280,14 @@ CHECKS = {
 
 
 def list_cells() -> Iterator[Any]:
-    for layout in (*EVERY_COMMIT, *SLOW):
-        marks = [pytest.mark.slow, NEEDS_AVX512] if layout in SLOW else []
+    for layout, marks in LAYOUTS.items():
         for name in layout.names:
             for operation in CHECKS:
                 yield pytest.param(layout, name, operation, marks=marks, id=f"{layout.route}-{name}-{operation}")
 
 
 def test_every_model_has_a_layout() -> None:
-    assert {name for layout in (*EVERY_COMMIT, *SLOW) for name in layout.names} == MODELS.keys()
+    assert {name for layout in LAYOUTS for name in layout.names} == MODELS.keys()
 
 
 @pytest.mark.parametrize(("layout", "name", "operation"), list(list_cells()))

@@ -394,6 +394,7 @@ def test_the_gateway_breaks_off_a_dead_engines_stream_and_waits_for_its_replacem
     assert client.post("/v1/completions?echo", content=b"x").content == b"x"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("port", ["0.0.0.0"], indirect=True)
 def test_a_server_on_all_interfaces_accepts_any_name(port: int) -> None:
     response = httpx.get(f"http://127.0.0.1:{port}", headers={"host": "gpu1.corp"}, trust_env=False, timeout=60)

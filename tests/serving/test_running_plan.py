@@ -187,6 +187,7 @@ def test_an_application_of_another_program_is_never_changed(url: str, served_mod
     plan_deployment(config.replace({"app_name": "mine"}))
 
 
+@pytest.mark.slow
 def test_a_command_names_the_application_of_another_team_and_leaves_it(
     url: str, served_model_dir: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -187,6 +187,7 @@ def test_a_later_stage_on_gpus_follows_the_record(strategy: str, expected: str, 
     assert choose_training_precision(config, on_gpu=True, has_bf16=True) == expected
 
 
+@pytest.mark.slow
 def test_a_wider_precision_gets_more_gpus_or_stops_with_the_choices(tmp_path: Path) -> None:
     config = describe_run(MODELS["Llama 8B"], tmp_path / "model", "export.enabled=false", "max_seq_len=1024")
     workload = describe_workload(config, 16)

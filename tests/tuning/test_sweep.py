@@ -122,6 +122,7 @@ def test_a_sweep_without_a_space_finds_the_learning_rate(
     assert [record.levelname for record in caplog.records if record.name == "raylm.tuning.datasets"] == ["WARNING"]
 
 
+@pytest.mark.slow
 def test_a_full_disk_stops_a_sweep_and_the_same_call_finds_the_winner(sweep: dict[str, Any], tmp_path: Path) -> None:
     full = tmp_path / "full"
 
@@ -147,6 +148,7 @@ def test_a_full_disk_stops_a_sweep_and_the_same_call_finds_the_winner(sweep: dic
     assert read_meta(Path(result.checkpoint or "")).eval_loss == result.value
 
 
+@pytest.mark.slow
 def test_twenty_trials_share_one_process_and_equal_separate_runs(
     sweep: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -205,6 +207,7 @@ def test_killed_trials_resume_up_to_the_limit_and_leave_the_next_ones_exact(
         check_same_losses(sweep, number, monkeypatch)
 
 
+@pytest.mark.slow
 def test_a_scheduler_can_pause_trials_and_cannot_undo_finished_ones(
     sweep: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -97,7 +97,7 @@ def test_a_strangers_best_file_leads_nowhere_else(content: str, bucket: Any) -> 
         assert run.uri == f"{URI}/best"
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.timeout(900)
 def test_a_sweep_in_a_bucket_resumes_without_its_working_copy(
     sweep: dict[str, Any], s3_server: str, ray_cluster: ModuleType, tmp_path: Path

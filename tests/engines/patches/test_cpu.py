@@ -65,6 +65,7 @@ print({"aten::cos", "aten::sin"} <= {event.name for event in profile.events()})
 """
 
 
+@pytest.mark.slow
 def test_the_rope_table_is_never_mkls_first_call(vllm: VllmPrograms, tmp_path: Path) -> None:
     """The race itself hits only about one start in 300."""
     assert "True" in vllm.run(WARM_UP, tmp_path).splitlines()

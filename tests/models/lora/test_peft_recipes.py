@@ -27,6 +27,7 @@ from raylm.rollouts.adapter_sync import _describe_adapter
 from raylm.training.resolve import make_paths_absolute, resolve, resolve_with_tokenizer
 from tests.support.families import CPU, FAMILIES, SMALL
 from tests.support.published_models import build_published
+from tests.support.suites import slow_after
 from tests.support.tiny_model import build_tiny_model, build_tokenizer
 from tests.support.vision_models import TOWER
 from tests.trainer.support import ONE_MICRO_BATCH, Rows, make_config, run_in_process
@@ -203,13 +204,16 @@ def _build_both_classes(family: str, folder: Path) -> tuple[Path, Path]:
 
 @pytest.mark.parametrize(
     ("family", "trained_on", "settings"),
-    [
-        *((family, trained_on, "suffixes") for family in ("qwen3_5", *COMPOSED) for trained_on in ("text", "whole")),
-        ("qwen3_5", "text", "patterns"),
-        ("qwen3_5", "text", "saved"),
-        ("gemma3", "whole", "saved"),
-        ("qwen3_5_moe", "text", "suffixes"),
-    ],
+    slow_after(
+        4,
+        [
+            *((family, trained, "suffixes") for family in ("qwen3_5", *COMPOSED) for trained in ("text", "whole")),
+            ("qwen3_5", "text", "patterns"),
+            ("qwen3_5", "text", "saved"),
+            ("gemma3", "whole", "saved"),
+            ("qwen3_5_moe", "text", "suffixes"),
+        ],
+    ),
 )
 def test_an_adapter_fits_the_other_class(family: str, trained_on: str, settings: str, tmp_path: Path) -> None:
     whole, text = _build_both_classes(family, tmp_path)

@@ -193,6 +193,7 @@ def test_nothing_outlives_a_conversation_or_affects_the_next(agent: Agent, case:
     assert agent.run("reward", reward=1) == AgentOutcome(1.0)
 
 
+@pytest.mark.slow
 def test_a_process_ends_even_if_rays_kill_is_lost(agent: Agent) -> None:
     with start_engine({}, agent=f"{agent.folder}/agent.py:solve") as engine:
         ray.get(engine.__ray_call__.remote(lambda _: setattr(sys.modules["ray"], "kill", lambda _: None)))
@@ -212,6 +213,7 @@ def solve(row):
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", NOT_REPEATABLE)
 def test_state_in_an_installed_package_costs_no_conversation(ray_cluster: Any, tmp_path: Path, case: str) -> None:
     (tmp_path / "agent.py").write_text(NOT_REPEATABLE[case])
@@ -246,6 +248,7 @@ class Hanging:
 """
 
 
+@pytest.mark.slow
 def test_a_timeout_ends_only_its_conversation_and_its_children(ray_cluster: Any, tmp_path: Path) -> None:
     """The environment is a Python object with arguments, which the actors can't import, as in a notebook."""
     file = tmp_path / "hanging.py"
@@ -286,6 +289,7 @@ class Waiting:
 '''
 
 
+@pytest.mark.slow
 def test_conversations_overlap_without_free_cpus_and_end_with_their_engine(ray_cluster: Any, tmp_path: Path) -> None:
     (tmp_path / "waiting.py").write_text(WAITING)
     with ExitStack() as stack:
@@ -323,6 +327,7 @@ def test_an_actors_grandchildren_end_even_if_ray_is_gone() -> None:
     wait_until(partial(has_ended, process_id), "the grandchild has ended")
 
 
+@pytest.mark.slow
 def test_an_environment_that_its_actor_cannot_load_fails_its_conversation(ray_cluster: Any) -> None:
     with start_engine({}, environment="no_such_package:Shop") as engine:
         outcome = ray.get(engine.run.remote({}, "http://unused"))

@@ -67,7 +67,7 @@ def test_trackers_without_a_server_get_verdicts_and_the_model(
     assert not (tmp_path / "elsewhere").exists()
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["chat", "completions", "reward"])
 def test_mlflow_registers_and_runs_the_model(
     kind: str, tiny_model_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -101,7 +101,7 @@ def test_workers_end_when_newer_ones_have_started(start: Start, supervisor: Busy
     assert not RunDir(tmp_path).stuck.exists()
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_a_busy_supervisor_ends_a_worker_only_at_the_limit(start: Start, supervisor: BusySupervisor) -> None:
     heartbeat, run = start(4.0)
     supervisor.is_free.clear()

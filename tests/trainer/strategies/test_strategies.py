@@ -305,6 +305,7 @@ def test_resuming_is_bit_for_bit(
     assert all(torch.equal(tensor, state[name]) for name, tensor in _state(tmp_path).items())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "strategy",
     [DDP, FSDP, [*FSDP, "optimizer.name=muon"], _zero("stage=3"), pytest.param(_zero("stage=2"), marks=SLOW)],

@@ -9,6 +9,7 @@ import pytest
 from raylm.data.batching.batch import PackedBatch
 from tests.support.families import FAMILIES, build_random_model
 from tests.support.ranks import Ranks, train_rank
+from tests.support.suites import slow_after
 from tests.support.vision_models import ARCHITECTURES, NEED_TORCHVISION, build_vision_model
 from tests.trainer.support import Rows, make_config, make_plan
 from tests.training.picture_rows import PictureRows
@@ -40,7 +41,8 @@ def assert_same_as_ddp(pool: Ranks, model: Path, rows: Rows, *settings: str) -> 
 
 
 @pytest.mark.parametrize(
-    ("family", "method"), [*((family, "full") for family in FAMILIES), ("qwen3_5_text", "lora"), ("falcon_h1", "lora")]
+    ("family", "method"),
+    slow_after(8, [("qwen3_5_text", "lora"), *((family, "full") for family in FAMILIES), ("falcon_h1", "lora")]),
 )
 def test_ranks_with_different_numbers_of_conversations(family: str, method: str, pool: Ranks, tmp_path: Path) -> None:
     rows = Rows(30, vocabulary=64, seed=2)

@@ -127,6 +127,7 @@ def find_processes(title: str) -> list[psutil.Process]:
     return [process for process in psutil.Process().children(recursive=True) if title in command_line(process)]
 
 
+@pytest.mark.slow
 def test_a_task_exports_after_the_workers_have_released_their_resources(
     ray_cluster: Any,
     tiny_model_dir: Path,
