@@ -78,13 +78,13 @@ def measure_peak_flops(precision: str, device: torch.device) -> float:
     dtype = DTYPES[precision]
     best = 0.0
     for size in (512, 1024) if device.type == "cpu" else (8192,):
-        left, right = (torch.randn(size, size, device=device).to(dtype) for _ in range(2))
+        matrix = torch.randn(size, size, dtype=dtype, device=device)  # only one, because a small run's plan is tight
         begun = time.perf_counter()
         repeats = 0
         while repeats < 3 or time.perf_counter() - begun < _PEAK_S:
             synchronize(device)
             started = time.perf_counter()
-            torch.mm(left, right)
+            torch.mm(matrix, matrix)
             synchronize(device)
             seconds = time.perf_counter() - started
             best = max(best, 2 * size**3 / seconds)

@@ -14,7 +14,7 @@ from raylm.models.structure import get_decoder_blocks, unwrap_model
 from raylm.objectives.module import LossModule
 from raylm.trainer.micro_batches import estimate_packing, find_obstacle, make_packing_options
 from raylm.training.data.workload import Workload
-from raylm.training.planning.duration import count_extra_flops
+from raylm.training.planning.duration import BLOCK_LAUNCH_S, count_extra_flops
 from raylm.training.planning.hardware import Machines
 from raylm.training.planning.memory import NF4, get_offloading
 
@@ -29,9 +29,8 @@ _EXPOSED_SHARE = 0.1
 to be the limit, which it may not be."""
 _GRADIENT_BYTES = 24
 """Memory traffic per trained fp32 weight in a micro-batch: rounding it, widening its gradient, and accumulating."""
-_BLOCK_LAUNCH_S = 160 * 12e-6
-_RECOMPUTATION_LAUNCH_S = 64 * 12e-6
-"""Python's time for a Llama block with LoRA, and for repeating its forward pass, at 12 µs per kernel."""
+_RECOMPUTED_LAUNCHES = 0.4
+"""The share of a block's kernels that gradient checkpointing launches again."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,7 +91,7 @@ def estimate_step_time(
     gpu_s = tokens * token_flops / flops_per_s + num_micro_batches * weight_bytes / speeds.memory_bytes_per_s
 
     interval = config.training.checkpointing_interval
-    block_s = _BLOCK_LAUNCH_S + (_RECOMPUTATION_LAUNCH_S / interval if interval else 0)
+    block_s = BLOCK_LAUNCH_S * (1 + _RECOMPUTED_LAUNCHES / interval if interval else 1)
     launch_s = num_micro_batches * len(get_decoder_blocks(module.model)) * block_s
 
     transfer_s = num_micro_batches * count_transfer_bytes(config, module) / _find_link_speed(config, machines, speeds)

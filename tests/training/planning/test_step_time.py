@@ -71,7 +71,7 @@ def test_more_is_recomputed_until_a_tenth_of_the_memory_is_free(
 @pytest.mark.parametrize(("gpu", "stores"), [(H100, True), (RTX_4090, False)], ids=["NVLink", "PCIe"])
 def test_a_slow_link_favors_fewer_micro_batches_over_storing(describe: Describe, gpu: Gpu, stores: bool) -> None:
     """There's room to store the activations of 4,096 tokens, but each micro-batch gathers all the weights."""
-    settings = (FULL, "strategy=fsdp", "global_batch_size=256")
+    settings = (FULL, "strategy=fsdp", "global_batch_size=1024")
     storing = describe(*settings, "gradient_checkpointing=false", "micro_batch_tokens=4096")
     workload = describe_workload(storing)
     num_bytes = search_layouts(storing, workload, describe_machines(gpu, 8)).peak_bytes / 0.89
@@ -85,12 +85,12 @@ def test_a_slow_link_favors_fewer_micro_batches_over_storing(describe: Describe,
     ("model", "method", "machines", "expected"),
     [
         ("Llama 8B", "full", describe_machines(H100, 8), (8, "deepspeed", 4096, False)),
-        ("Qwen3 4B", "lora", describe_machines(RTX_4090, 1), (1, "single", 1024, False)),
+        ("Qwen3 4B", "lora", describe_machines(RTX_4090, 1), (1, "single", 8192, None)),  # 1,024 would wait for Python
         ("Llama 8B", "lora", describe_machines(RTX_4090, 1), (1, "single", 1024, 2)),
     ],
 )
-def test_popular_runs_recompute_no_more_than_they_must(
-    tmp_path: Path, model: str, method: str, machines: Machines, expected: tuple[int, str, int, int]
+def test_popular_runs_recompute_only_to_fit_or_to_keep_the_gpu_busy(
+    tmp_path: Path, model: str, method: str, machines: Machines, expected: tuple[int, str, int, int | None]
 ) -> None:
     config = describe_run(MODELS[model], tmp_path, f"method={method}")
     workload = describe_workload(config)
