@@ -46,7 +46,7 @@ class Workload:
     def find_longest(self, config: TrainConfig) -> int:
         """Returns the length of the longest sequence or pair. Assumes that unread rows and rollouts reach the limit."""
         limit = config.sequences_per_example * config.max_seq_len
-        if self.is_complete and not config.objective.is_online:
+        if self._knows_lengths(config):
             return min(limit, int(self.table.lengths.max(initial=1)))
         return limit
 
@@ -86,13 +86,22 @@ class Workload:
         num_examples = math.ceil(self.order.global_batch_size / num_groups)
         return self._count_max_tokens(config, num_examples) > self.count_micro_batch_tokens(config)
 
+    def _knows_lengths(self, config: TrainConfig) -> bool:
+        return self.is_complete and not config.objective.is_online
+
     def _find_mean_length(self) -> float:
         lengths = self.table.example_lengths
         return self.table.sum_weighted(lengths) / (self.table.sum_weighted(lengths > 0) or 1)
 
     def _count_max_tokens(self, config: TrainConfig, num_examples: int) -> int:
         """Returns the most tokens that `num_examples` examples can have. An example can have several sequences."""
-        num_sequences = int(np.diff(self.table.example_starts).max(initial=1))
+        table = self.table
+        if self._knows_lengths(config):
+            starts = table.example_starts[:-1]
+            sizes = np.add.reduceat(table.lengths.clip(max=self.find_longest(config)), starts)
+            uses = np.ceil(table.weights.by_source).astype(int)[table.weights.sources[starts]]  # in one epoch
+            return int(np.sort(sizes.repeat(uses))[-num_examples:].sum())
+        num_sequences = int(np.diff(table.example_starts).max(initial=1))
         if config.rollout and config.objective.is_online:
             num_sequences = config.rollout.num_generations
         return num_examples * num_sequences * self.find_longest(config)

@@ -76,7 +76,7 @@ def test_a_long_plan_says_that_it_compiles(make_plan: MakePlan, monkeypatch: pyt
 
 def test_a_generous_length_limit_costs_short_data_no_memory(make_plan: MakePlan) -> None:
     plan = make_plan()
-    assert plan.micro_batch_tokens == 16 * 200
+    assert plan.micro_batch_tokens == 8 * 200
     assert plan.chosen == make_plan("data.max_seq_len=256").chosen
 
 

@@ -83,7 +83,7 @@ def large_micro_batch(tmp_path: Path) -> list[str]:
     """Block inputs outweigh the gradients here, so offloading lowers the peak. A few long sequences are much faster to
     trace than many short ones."""
     data = tmp_path / "long.jsonl"
-    data.write_text(json.dumps({"text": "x" * 500}))
+    data.write_text("\n".join(json.dumps({"text": letter * 500}) for letter in "abcdefgh"))
     return [
         f"data.train={data}",
         "data.max_seq_len=512",
