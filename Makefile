@@ -116,7 +116,7 @@ lint: setup-dev
 	$(BIN)/ruff format --check .
 	$(BIN)/ruff check .
 	$(BIN)/python -m tests.support.import_cycles
-	$(BIN)/mypy
+	$(BIN)/mypy --num-workers 2
 	$(PYTEST) -m lint tests/repository $(PARALLEL)
 
 $(DOCS_STAMP): requirements/docs.lock

@@ -92,7 +92,7 @@ def test_without_a_home_the_users_token_is_kept(variable: str) -> None:
         assert os.environ == variables
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.usefixtures("ray_dir")
 def test_under_uv_run_a_local_ray_uses_the_same_environment(tmp_path: Path) -> None:
     (tmp_path / "program.py").write_text(UV_PROGRAM)

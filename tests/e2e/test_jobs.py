@@ -175,6 +175,7 @@ def result_of(job: subprocess.CompletedProcess[str]) -> dict[str, Any]:
     return dict(json.loads(line))
 
 
+@pytest.mark.slow
 def test_train_zero3_runs_as_a_job(submit: Submit, tiny_model_dir: Path, tmp_path: Path) -> None:
     """tests/cluster/test_job_programs.py runs it across two hosts."""
     run_dir = tmp_path / "run"
@@ -205,7 +206,6 @@ def test_train_on_dataset_runs_as_a_job(submit: Submit, tiny_model_dir: Path, tm
         assert noise not in job.stdout
 
 
-@pytest.mark.slow
 def test_train_lisa_runs_as_a_job(submit: Submit, tmp_path: Path) -> None:
     model = build_tiny_model(tmp_path / "model", num_hidden_layers=4)
     run_dir = tmp_path / "run"
@@ -300,6 +300,7 @@ def test_quantize_runs_as_a_job(submit: Submit, tmp_path: Path) -> None:
     assert quantized == pytest.approx(original, rel=0.05)
 
 
+@pytest.mark.slow
 def test_train_runs_as_a_job(
     submit: Submit, working_dir: Path, tiny_model_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

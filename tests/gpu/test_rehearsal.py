@@ -68,7 +68,7 @@ def train(rank: int, world_size: int, model: Path, folder: Path, settings: list[
 
 
 @pytest.mark.parametrize("has_flash", [False, pytest.param(True, marks=pytest.mark.slow)], ids=["varlen", "flash"])
-@pytest.mark.parametrize("name", slow_after(4, SETTINGS))
+@pytest.mark.parametrize("name", slow_after(2, SETTINGS))
 def test_steps_are_those_of_a_cpu(name: str, has_flash: bool, process: Ranks, model: Path, tmp_path: Path) -> None:
     teacher = build_tiny_model(tmp_path / "teacher") if name == "distill" else None
     settings = [one.format(teacher=teacher) for one in SETTINGS[name]]

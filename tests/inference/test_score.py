@@ -63,6 +63,7 @@ def test_unknown_columns_stop_the_command(reward_model: Path, tmp_path: Path) ->
     assert caught.value.columns == {"prompt": "customer_text", "response": "agent_text"}
 
 
+@pytest.mark.slow
 def test_completions_of_each_format_get_their_scores_and_a_killed_call_resumes(
     reward_model: Path, tmp_path: Path, ray_cluster: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -82,7 +82,7 @@ def generate(engine: Engine) -> list[Any]:
     return [completion.token_ids for _, completion in sorted(engine.generate(requests))]
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.needs_vllm
 def test_one_process_answers_as_each_model_in_turn(tmp_path: Path) -> None:
     """All weights differ, even the tied output layer. One of the second model's tokens would end the first's answer."""

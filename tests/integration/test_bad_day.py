@@ -387,10 +387,12 @@ def inputs(work: Work, bucket: Any, trained_run: dict[str, bytes], tiny_model_di
         bucket.put_object(Key=key, Body=content)
 
 
+EVERY_COMMIT = {("run", "outage"), ("run", "cut_upload"), ("export", "busy"), ("generate", "lost_input")}
+
+
 def list_cells() -> Iterator[object]:
     for (name, work), fault in itertools.product(WORKS.items(), FAULTS):
-        is_variant = WIDE_ROWS in work.command and (name, fault) != ("generate", lost_input)
-        suite = pytest.mark.slow if work.needs_ray or fault is second_driver or is_variant else pytest.mark.integration
+        suite = pytest.mark.integration if (name, fault.__name__) in EVERY_COMMIT else pytest.mark.slow
         if fault.__name__ not in work.skips:
             yield pytest.param(work, fault, id=f"{name}-{fault.__name__}", marks=suite)
 

@@ -117,22 +117,21 @@ CONFIGURATIONS["part_windows"] = Configuration("answers", {**WINDOWS, "data.trai
 ENTRY_POINTS = ("train", "resume", "explain", "evaluate")
 EVERY_COMMIT = {
     ("sft", 1): ("train", "resume", "explain"),
-    ("sft", 2): ("train", "explain", "evaluate"),
     ("lisa", 1): ("train", "resume", "explain"),
     ("dpo", 1): ("train", "resume", "explain"),
     ("kto", 1): ENTRY_POINTS,
-    ("part_windows", 1): ("train", "resume", "evaluate"),
     ("distill", 1): ENTRY_POINTS,
     ("images", 1): ("train", "resume", "explain"),
 }
 """(configuration, workers) -> the entry points in `make test-integration`."""
 SLOW = {
+    ("sft", 2): ("train", "explain", "evaluate"),
     ("grpo", 1): ENTRY_POINTS,
     ("sft_windows", 1): ("train", "resume", "explain"),
     ("dpo_windows", 1): ("train", "resume", "explain", "evaluate"),
     ("kto_windows", 1): ("train", "resume", "explain"),
     ("images_windows", 1): ENTRY_POINTS,
-    ("part_windows", 1): ("explain",),
+    ("part_windows", 1): ENTRY_POINTS,
     ("loss_object", 1): ("train", "resume", "explain"),
     ("optimizer_object", 1): ("train", "resume", "explain"),
     ("optimizer_object", 2): ("train", "resume"),

@@ -120,7 +120,7 @@ def test_path_with_a_colon_is_no_uri() -> None:
     assert load_config(raylm.UiConfig, {"folder": "/runs/12:/a"}).folder == "/runs/12:/a"
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_run_is_trained_from_a_uri_and_used_on_another_machine(
     tiny_model_dir: Path,
     bucket: object,

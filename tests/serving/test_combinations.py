@@ -88,8 +88,8 @@ class Layout:
 NEEDS_AVX512 = pytest.mark.skipif(cpu_lacks("avx512f"), reason="run on a CPU with AVX-512 for INT4 and FP8")
 LAYOUTS = {
     Layout("direct", ("adapter",)): [],
-    Layout("gateway", ("int8", "images")): [pytest.mark.slow],
-    Layout("gateway", ("int4", "fp8")): [pytest.mark.slow, NEEDS_AVX512],
+    Layout("gateway", ("int8", "images")): [],
+    Layout("gateway", ("int4", "fp8")): [NEEDS_AVX512],
 }
 
 
@@ -290,6 +290,7 @@ def test_every_model_has_a_layout() -> None:
     assert {name for layout in LAYOUTS for name in layout.names} == MODELS.keys()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("layout", "name", "operation"), list(list_cells()))
 def test_cell(
     layout: Layout,

@@ -55,7 +55,7 @@ def test_only_a_single_local_cpu_worker_is_a_plain_call(
     assert fits_in_process(make_config(tmp_path, tmp_path, setting)) == fits
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.usefixtures("ray_dir")
 def test_the_command_starts_ray_only_for_data_that_needs_it_and_exits_cleanly(
     tiny_model_dir: Path, write_dataset: WriteDataset, tmp_path: Path

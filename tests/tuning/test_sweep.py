@@ -99,6 +99,7 @@ def test_a_sweep_with_a_failing_and_a_lagging_trial_keeps_the_best_model(
     wait_until_free(ray_cluster)
 
 
+@pytest.mark.slow
 def test_a_sweep_without_a_space_finds_the_learning_rate(
     sweep: dict[str, Any], caplog: pytest.LogCaptureFixture
 ) -> None:

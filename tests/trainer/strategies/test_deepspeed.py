@@ -11,6 +11,7 @@ from raylm.models.experts.routers import find_routers
 from raylm.models.structure import get_decoder_blocks
 from raylm.training.callbacks import Callback, Run, StepResult
 from tests.support.ranks import Ranks, train_rank
+from tests.support.suites import slow_after
 from tests.trainer.strategies.support import save_model_with_experts
 from tests.trainer.support import Rows, make_config, run_in_process
 
@@ -23,7 +24,7 @@ class CountRounds(Callback):
         run.log({"my/rounds": len(run.micro_batches)})
 
 
-@pytest.mark.parametrize("offload", ["false", "true"])
+@pytest.mark.parametrize("offload", slow_after(1, ["false", "true"]))
 @pytest.mark.parametrize("stage", [1, 2, 3])
 def test_the_gradient_keeps_its_scale_when_the_number_of_rounds_varies(
     stage: int, offload: str, pool: Ranks, tiny_model_dir: Path, tmp_path: Path

@@ -10,6 +10,7 @@ from torch.distributed.tensor import DTensor
 from raylm.models.structure import get_decoder_blocks
 from raylm.training.callbacks import Callback, Run, StepResult
 from tests.support.ranks import Ranks, train_rank
+from tests.support.suites import slow_after
 from tests.support.tiny_model import build_tiny_model
 from tests.trainer.strategies.support import BLOCK
 from tests.trainer.support import ONE_MICRO_BATCH, Rows, make_config
@@ -48,7 +49,7 @@ class GatheredWeights(Callback):
         run.log({"peak_gathered": max(self._counts), "left_gathered": self._counts[-1]})
 
 
-@pytest.mark.parametrize("method", ["lora", "full"])
+@pytest.mark.parametrize("method", slow_after(1, ["lora", "full"]))
 @pytest.mark.parametrize("strategy", [["training.strategy=fsdp"], ZERO_3], ids=["fsdp", "zero3"])
 def test_steps_match_and_no_more_stays_gathered(strategy: list[str], method: str, pool: Ranks, tmp_path: Path) -> None:
     model = build_tiny_model(tmp_path / "model", num_hidden_layers=4)

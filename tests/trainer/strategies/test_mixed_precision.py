@@ -17,6 +17,7 @@ from raylm.runs.checkpoints.layout import find_newest_checkpoint, list_checkpoin
 from raylm.trainer.strategies.build import build_strategy
 from raylm.training.callbacks import Callback, Run, StepResult
 from tests.support.ranks import Ranks, train_rank
+from tests.support.suites import slow_after
 from tests.support.tiny_model import build_tiny_model
 from tests.trainer.strategies.support import BLOCK, SEND_FP32
 from tests.trainer.support import Rows, make_config, read_checkpoint, run_in_process
@@ -81,7 +82,7 @@ def test_matrices_are_gathered_in_bf16_and_steps_are_those_of_ddp(
 
 @pytest.mark.parametrize(
     ("precision", "fast_layers", "tolerance"),
-    [("fp32", True, 1e-5), ("bf16", False, 3e-3), ("bf16", True, FAST_TOLERANCE)],
+    slow_after(1, [("bf16", True, FAST_TOLERANCE), ("fp32", True, 1e-5), ("bf16", False, 3e-3)]),
 )
 def test_a_separate_output_layer_is_gathered_for_the_loss(
     precision: str, fast_layers: bool, tolerance: float, pool: Ranks, tmp_path: Path
@@ -165,7 +166,7 @@ def _train_and_record(rank: int, world_size: int, config: Any) -> tuple[list[dic
 
 
 @pytest.mark.parametrize("strategy", ["fsdp", "deepspeed"])
-@pytest.mark.parametrize(("fast_layers", "tolerance"), [(False, 1e-5), (True, FAST_TOLERANCE)])
+@pytest.mark.parametrize(("fast_layers", "tolerance"), slow_after(1, [(True, FAST_TOLERANCE), (False, 1e-5)]))
 def test_frozen_weights_stay_in_bf16(
     strategy: str, fast_layers: bool, tolerance: float, tmp_path: Path, pool: Ranks
 ) -> None:
