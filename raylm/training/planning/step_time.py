@@ -1,8 +1,8 @@
 """Estimates a GPU step's time, from which the planner chooses micro-batch sizes, checkpointing and compilation.
 
 A micro-batch takes about as long as the slowest of three things that overlap: the GPU's work, Python's kernel launches,
-and communication. The speeds are assumed, because measuring a GPU would leave a CUDA context on it for the whole run.
-So the result is rough, and `raylm plan` shows a range instead (duration.py).
+and communication. The launch time is from one H200's host, and the other speeds are assumed, because measuring a GPU
+would leave a CUDA context on it for the whole run. So `raylm plan` shows only a range (duration.py).
 """
 
 import math
