@@ -80,6 +80,14 @@ class Workload:
         seq_len = min(tokens, self.find_longest(config), config.max_seq_len)
         return MicroBatchShape(tokens, max(1, round(tokens * loss_ratio)), seq_len)
 
+    def describe_evaluation(self, config: TrainConfig) -> MicroBatchShape | None:
+        """Returns the micro-batch of a validation set or a reference model, if it's larger than a whole step."""
+        tokens = config.training.micro_batch_limit
+        evaluates = config.data.has_evaluation or config.objective.spec.needs_reference
+        if not evaluates or tokens <= self.count_micro_batch_tokens(config):
+            return None
+        return MicroBatchShape(tokens, tokens, min(tokens, config.max_seq_len))
+
     def accumulates(self, config: TrainConfig) -> bool:
         """Returns whether a worker may need several micro-batches for a step."""
         num_groups = max(1, config.cluster.max_workers // config.training.sequence_parallel_size)

@@ -27,9 +27,11 @@ if TYPE_CHECKING:
 _CPU_UTILIZATION = (0.3, 1.0)
 _CPU_BF16_UTILIZATION = (0.05, 0.7)
 _GPU_UTILIZATION = (0.25, 0.9)
-BLOCK_LAUNCH_S = 0.013
-"""Python's time to launch a decoder block's kernels for one micro-batch, forward and backward. It's the upper end of
-the small steps in benchmarks/results/gpu.json, where the GPU mostly waits."""
+BLOCK_LAUNCH_S = 0.011
+"""Python's time to launch a decoder block's kernels for one micro-batch, forward and backward. It's from LoRA's small
+steps in benchmarks/results/gpu.json, where the GPU mostly waits."""
+_SLOW_LAUNCH_S = 0.013
+"""The same for the end of the range."""
 
 _A100_FLOPS = {"bf16": 312e12, "fp16": 312e12, "fp32": 19.5e12}
 """Peak FLOP/s for GPU plans that are made on a machine without a GPU."""
@@ -75,8 +77,8 @@ def estimate_duration(
     teraflops = float(f"{peak / 1e12:.3g}")
     assumption = f"{low:.0%} to {high:.0%} of {teraflops:,g} TFLOP/s ({hardware})"
     max_s = flops / (low * peak)
-    if device.type != "cpu" and block_passes * BLOCK_LAUNCH_S > max_s:
-        max_s = block_passes * BLOCK_LAUNCH_S
+    if device.type != "cpu" and block_passes * _SLOW_LAUNCH_S > max_s:
+        max_s = block_passes * _SLOW_LAUNCH_S
         assumption += ", or slower, since small steps wait for Python"
     return Duration(flops / (high * peak), max_s, assumption)
 

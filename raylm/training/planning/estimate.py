@@ -190,9 +190,12 @@ def _compare_strategies(
     if best.has_room(share=1):  # an elastic run is planned at its minimum size, but refused only at its maximum
         config = replace(best.layout, num_workers=best.memory.workers).apply(config)
     tokens = workload.describe_micro_batch(config).tokens
+    evaluated = workload.describe_evaluation(config)
     for variant in list_strategy_variants(config, on_gpu=on_gpu):
         accumulated = workload.accumulates(variant)
-        memory = best.estimator.estimate(variant, traced, tokens=tokens, accumulated=accumulated, on_gpu=on_gpu)
+        memory = best.estimator.estimate(
+            variant, traced, tokens=tokens, accumulated=accumulated, on_gpu=on_gpu, evaluated=evaluated
+        )
         fits = replace(best, memory=memory).peak_bytes <= best.limit_bytes
         yield replace(memory, chosen=variant is config, fits=fits)
 

@@ -6,7 +6,7 @@ If a step is one micro-batch on one worker, the gradients reuse the activations'
 """
 
 from dataclasses import dataclass, field, replace
-from functools import lru_cache
+from functools import cache, lru_cache, partial
 
 import torch
 
@@ -26,7 +26,7 @@ from raylm.objectives.module import LossModule
 from raylm.trainer.methods.base import load_method
 from raylm.training.data.workload import MicroBatchShape
 from raylm.training.planning.memory import Memory, estimate_memory
-from raylm.training.planning.trace import TracedMemory, trace_micro_batch
+from raylm.training.planning.trace import TracedMemory, trace_evaluation, trace_micro_batch
 from raylm.utils.dtypes import DTYPES
 
 _BACKWARD_FACTOR = 4
@@ -56,27 +56,39 @@ class MemoryEstimator:
         self._stored_dtype = read_stored_dtype(config.model, download=False)
         self._converts = precision != "fp32" and not config.method.merges
         self._traces: dict[tuple[MicroBatchShape, bool], TracedMemory] = {}
+        self._trace_evaluation = cache(partial(trace_evaluation, self.module, precision=precision))
 
     def estimate(
-        self, config: TrainConfig, traced: MicroBatchShape | None, *, tokens: int, accumulated: bool, on_gpu: bool
+        self,
+        config: TrainConfig,
+        traced: MicroBatchShape | None,
+        *,
+        tokens: int,
+        accumulated: bool,
+        on_gpu: bool,
+        evaluated: MicroBatchShape | None = None,
     ) -> Memory:
         """Returns a rank's memory.
 
         Args:
             traced: The micro-batch to trace. Traces are cached. None leaves out the activations.
             tokens: The size of the largest micro-batch, to which the trace is scaled up.
+            evaluated: A larger micro-batch that needs no gradients.
         """
         load_method(config).freeze_for_planning(self.module, self.precision)
         is_whole_step = bool(traced and traced.tokens == tokens and config.strategy == "single" and not accumulated)
         batch_memory = TracedMemory()
+        evaluation_peak = 0
         if traced and not self.trace_error:
             try:
                 batch_memory = self._trace(traced, tokens, is_whole_step=is_whole_step)
+                evaluation_peak = self._trace_evaluation(evaluated) if evaluated else 0
             except Exception as error:  # a model's code may train, but not run without weights
                 self.trace_error = first_line(error)
         if self.trace_error or not is_whole_step:
             batch_memory = replace(batch_memory, peak=batch_memory.peak + self._count_untraced_bytes(config))
-        batch_memory = replace(batch_memory, peak=batch_memory.peak + self._count_recast_bytes(config))
+        step_peak = batch_memory.peak + self._count_recast_bytes(config)
+        batch_memory = replace(batch_memory, peak=max(step_peak, evaluation_peak))
         return estimate_memory(
             config, self.module, batch_memory, precision=self.precision, on_gpu=on_gpu, accumulated=accumulated
         )

@@ -30,7 +30,7 @@ class Plan(ReadableResult):
         sharing_obstacle: What keeps the run from sharing prefixes, or an empty string.
         sharing_advice: If nothing is shared, what a larger batch would save, or an empty string.
         global_batch_size: Number of examples in a step.
-        micro_batch_tokens: The size of the largest micro-batch, for which the memory is planned.
+        micro_batch_tokens: The size of a step's largest micro-batch, for which the memory is planned.
         idle_ratio: The share of their time that workers wait for each other, which the duration includes.
         auto_settings: The values that `auto` chose, as command-line overrides.
         flops: Floating-point operations of all matrix products (models/flops.py).

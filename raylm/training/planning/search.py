@@ -314,6 +314,7 @@ class _Search:
             tokens=self._workload.describe_micro_batch(planned).tokens,
             accumulated=self._workload.accumulates(planned),
             on_gpu=use_gpu,
+            evaluated=self._workload.describe_evaluation(planned),
         )
         required_bytes = memory.required
         if self._engine.is_shared:  # a waking engine takes its whole share, and the worker frees only its gradients

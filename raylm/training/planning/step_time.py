@@ -1,8 +1,9 @@
 """Estimates a GPU step's time, from which the planner chooses micro-batch sizes, checkpointing and compilation.
 
 A micro-batch takes about as long as the slowest of three things that overlap: the GPU's work, Python's kernel launches,
-and communication. The launch time is from one H200's host, and the other speeds are assumed, because measuring a GPU
-would leave a CUDA context on it for the whole run. So `raylm plan` shows only a range (duration.py).
+and communication. The first two are fitted to runs on one H200 (benchmarks/results/gpu.json). Other GPUs' speeds and
+all links' are assumed, because measuring a GPU would leave a CUDA context on it for the whole run. So the result is
+rough, and `raylm plan` shows a range instead (duration.py).
 """
 
 import math
@@ -21,8 +22,8 @@ from raylm.training.planning.memory import NF4, get_offloading
 NETWORK_BYTES_PER_S = 100e9 / 8
 _PCIE_BYTES_PER_S = 15e9
 _BF16 = 2
-_MATMUL_SHARE = 0.65
-"""The share of a block's time that its large matmuls take, as counted by benchmarks/gpu_estimate.py."""
+_MATMUL_SHARE = 0.5
+"""The share of its matmul speed that a GPU reaches in a block, fitted to LoRA's large steps on the H200."""
 _FP32_SLOWDOWN = 10
 _EXPOSED_SHARE = 0.1
 """The share of the two shorter parts that doesn't overlap. So less recomputation still wins when the network is assumed

@@ -9,7 +9,7 @@ in PyTorch 2.13, and are needed until it has a public memory tracker.
 import weakref
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 import torch
 from torch import Tensor, nn
@@ -25,6 +25,9 @@ from raylm.objectives.sft import SftObjective
 from raylm.training.data.workload import MicroBatchShape
 from raylm.utils.device import autocast
 from raylm.utils.dtypes import DTYPES
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedModel
 
 T = TypeVar("T")
 
@@ -102,10 +105,7 @@ def trace_micro_batch(
             activations = live.now
             forward_peak = live.peak
             live.peak = live.now
-            if model.get_output_embeddings() is None:  # a reward model
-                loss = model.score(hidden[:: shape.seq_len]).sum()
-            else:
-                loss = SftObjective()(model, hidden, batch, dtype)
+            loss = _compute_loss(model, hidden, batch, dtype)
             loss_peak = live.peak
             live.peak = max(live.peak, forward_peak)
             del hidden
@@ -121,6 +121,24 @@ def trace_micro_batch(
     return TracedMemory(
         activations - earlier_gradients, loss_peak - activations, live.peak, live.offloaded, forward_peak - activations
     )
+
+
+def trace_evaluation(module: LossModule, shape: MicroBatchShape, *, precision: str) -> int:
+    """Returns the peak of a forward pass without gradients, in addition to the weights."""
+    dtype = DTYPES[precision]
+    live = LiveMemoryMode([*module.parameters(), *module.buffers()])
+    model = unwrap_model(module.model)
+    module.eval()
+    batch = _build_meta_batch(shape)
+    with torch.no_grad(), autocast(precision, CPU), _MetaOperatorMode(dtype), live:
+        _compute_loss(model, module.compute_hidden_states(model, batch), batch, dtype)
+    return live.peak
+
+
+def _compute_loss(model: "PreTrainedModel", hidden: Tensor, batch: PackedBatch, dtype: torch.dtype) -> Tensor:
+    if model.get_output_embeddings() is None:  # a reward model
+        return cast(Tensor, model.score(hidden[: len(batch.seq_lengths)]).sum())
+    return SftObjective()(model, hidden, batch, dtype)
 
 
 class LiveMemoryMode(TorchDispatchMode):

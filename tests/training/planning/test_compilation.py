@@ -13,8 +13,8 @@ from tests.support.model_sizes import GIB, Settings
 pytestmark = pytest.mark.integration
 
 MODEL = MODELS["Llama 8B"] | {"num_hidden_layers": 2, "vocab_size": 4096}
-"""LoRA that recomputes needs 6 FLOPs per token for each of its 436 million weights. In ten minutes at 65% of an H100's
-700 TFLOP/s, that's 104 million tokens, or 8,600 steps of 64 rows with 190 tokens each."""
+"""LoRA that recomputes needs 6 FLOPs per token for each of its 436 million weights. In ten minutes at half of an H100's
+700 TFLOP/s, that's 80 million tokens, or 6,600 steps of 64 rows with 190 tokens each."""
 ONE_GPU = describe_machines(H100, 1)
 LONG = "max_steps=100000"
 
@@ -28,9 +28,9 @@ def choose(folder: Path, settings: list[str], machines: Machines = ONE_GPU, mode
 @pytest.mark.parametrize(
     ("settings", "machines", "expected"),
     [
-        (["max_steps=9000"], ONE_GPU, True),
-        (["max_steps=7000"], ONE_GPU, False),
-        (["max_steps=9000", "num_workers=2"], describe_machines(H100, 2), False),
+        (["max_steps=7000"], ONE_GPU, True),
+        (["max_steps=5400"], ONE_GPU, False),
+        (["max_steps=7000", "num_workers=2"], describe_machines(H100, 2), False),
         ([LONG, "num_workers=2", "strategy=fsdp"], describe_machines(H100, 2), True),
         ([LONG, "num_workers=2", "strategy=deepspeed"], describe_machines(H100, 2), False),
         ([LONG, "max_time_s=300"], ONE_GPU, False),

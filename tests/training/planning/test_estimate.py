@@ -139,3 +139,10 @@ def test_an_online_plan_reads_prompts_and_covers_the_engine(
     assert (plan.sequences, plan.engine.is_shared, plan.fits) == (8, True, is_small)
     assert plan.tokens_per_step > plan.global_batch_size * 8 * 32
     assert plan.engine.describe() in str(plan)
+
+
+@pytest.mark.parametrize("setting", ["data.eval_ratio=0.25", "data.eval_ratio=0"])
+def test_an_evaluation_fills_its_micro_batch_even_if_steps_are_small(make_plan: MakePlan, setting: str) -> None:
+    small_steps = (setting, "training.global_batch_size=1", "training.gradient_checkpointing=true")
+    small, large = (make_plan(*small_steps, f"training.micro_batch_tokens={size}").chosen for size in (200, 8192))
+    assert (large.peak > 2 * small.peak) if setting.endswith("25") else (large.peak == small.peak)

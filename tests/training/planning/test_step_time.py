@@ -5,7 +5,6 @@ from pathlib import Path
 
 import pytest
 
-from raylm.cluster.hardware import Gpu
 from raylm.training.data.steps import describe_choice
 from raylm.training.planning.hardware import Machines
 from raylm.training.planning.search import search_layouts
@@ -68,14 +67,16 @@ def test_more_is_recomputed_until_a_tenth_of_the_memory_is_free(
     assert (roomy.training.gradient_checkpointing, tight.training.gradient_checkpointing) == (setting, next_setting)
 
 
-@pytest.mark.parametrize(("gpu", "stores"), [(H100, True), (RTX_4090, False)], ids=["NVLink", "PCIe"])
-def test_a_slow_link_favors_fewer_micro_batches_over_storing(describe: Describe, gpu: Gpu, stores: bool) -> None:
+@pytest.mark.parametrize(("nodes", "stores"), [([8], True), ([4, 4], False)], ids=["NVLink", "network"])
+def test_a_slow_link_favors_fewer_micro_batches_over_storing(
+    describe: Describe, nodes: list[int], stores: bool
+) -> None:
     """There's room to store the activations of 4,096 tokens, but each micro-batch gathers all the weights."""
-    settings = (FULL, "strategy=fsdp", "global_batch_size=1024")
+    settings = (FULL, "strategy=fsdp", "num_workers=8", "global_batch_size=1024")
     storing = describe(*settings, "gradient_checkpointing=false", "micro_batch_tokens=4096")
     workload = describe_workload(storing)
-    num_bytes = search_layouts(storing, workload, describe_machines(gpu, 8)).peak_bytes / 0.89
-    machines = describe_machines(replace(gpu, memory_bytes=round(num_bytes)), 8)
+    num_bytes = search_layouts(storing, workload, describe_machines(H100, *nodes)).peak_bytes / 0.89
+    machines = describe_machines(replace(H100, memory_bytes=round(num_bytes)), *nodes)
     layout = search_layouts(describe(*settings), workload, machines).layout
     assert (layout.lighter_checkpointing is False, layout.micro_batch_tokens) == (stores, 4096 if stores else 8192)
 
@@ -85,7 +86,7 @@ def test_a_slow_link_favors_fewer_micro_batches_over_storing(describe: Describe,
     ("model", "method", "machines", "expected"),
     [
         ("Llama 8B", "full", describe_machines(H100, 8), (8, "deepspeed", 4096, False)),
-        ("Qwen3 4B", "lora", describe_machines(RTX_4090, 1), (1, "single", 8192, None)),  # 1,024 would wait for Python
+        ("Qwen3 4B", "lora", describe_machines(RTX_4090, 1), (1, "single", 2048, 2)),  # 1,024 would wait for Python
         ("Llama 8B", "lora", describe_machines(RTX_4090, 1), (1, "single", 1024, 2)),
     ],
 )
